@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 import torch
 import torchmetrics as tm
-from scipy.special import softmax
+from scipy.special import logsumexp, softmax
 from sklearn import metrics as sk
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import ditto, fedasync, fedavg, hfl
+from rolecall.architectures import ditto, dpsgd, fedasync, fedavg, hfl
 from rolecall.architectures.base.privacy.secure_sum import ScoreReply, SecureTraining
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.learn import ArrayDataset, TorchModel, hold_out
@@ -109,8 +109,7 @@ def test_regression_of_any_magnitude_agrees_and_has_no_accuracy(secure, scale):
     history = rc.run_sync(fedavg.app(model, parts, test={"other": parts[0]}, rounds=1, secure=secure))
     y = np.concatenate([part.held_out.y for part in parts]).astype(float)
     assert history.last("pooled_rmse") / sk.mean_squared_error(y, 0 * y) ** 0.5 == pytest.approx(1)
-    if scale >= 1:  # torchmetrics takes tiny sums of squares for zero
-        assert history.last("pooled_r2") == pytest.approx(sk.r2_score(y, 0 * y), rel=1e-5)
+    assert history.last("pooled_r2") == pytest.approx(sk.r2_score(y, 0 * y), rel=1e-5)
     assert [history.last(name) for name in ("accuracy", "client_accuracy", "other_accuracy")] == [None] * 3
 
 
@@ -166,7 +165,7 @@ def test_a_client_may_drop_out_of_a_secure_test(stage):
     check(history, parts[stage < 4 :])
 
 
-@pytest.mark.parametrize(("center", "spread"), [(0, 1), (0, 0.02), (-9, 0.3), (8, 1), (0, 6)])
+@pytest.mark.parametrize(("center", "spread"), [(0, 1), (0, 0.02), (-9, 0.3), (8, 1), (0, 6), (20, 1), (0, 200)])
 def test_binned_areas_hold_for_concentrated_and_extreme_scores(center, spread):
     random = np.random.default_rng(0)
     y = random.integers(2, size=(1000, 2))
@@ -179,6 +178,68 @@ def test_binned_areas_hold_for_concentrated_and_extreme_scores(center, spread):
         found = pool(metric, x[:, columns], y[:, columns], "bce")[0]["pooled_m"]
         bound = 0.005 if reference is sk.roc_auc_score else 0.02  # ties lower a precision, and cancel in a ROC curve
         assert found == pytest.approx(reference(y[:, columns], x[:, columns]), abs=bound)
+
+
+def run_fixed(metrics, outputs, targets, loss, splits, secure):
+    """Run a model that returns its inputs, on clients that train and test on the same samples."""
+    x = np.float32(outputs).reshape(len(targets), -1)
+    parts = [(part, part) for part in map(ArrayDataset, np.split(x, splits), np.split(targets, splits))]
+    model = TorchModel(make_identity(x.shape[1]), loss=loss, metrics=metrics)
+    return rc.run_sync(fedavg.app(model, parts, test=ArrayDataset(x, targets), rounds=1, lr=1e-30, secure=secure))
+
+
+@SECURE
+@pytest.mark.parametrize(("center", "spread"), [(1e5, 10), (0, 1e-4)])
+def test_r2_of_narrow_targets_includes_clients_with_one_sample(secure, center, spread):
+    y, x = np.float32(center + spread * np.random.default_rng(0).normal(0, [[1], [0.5]], (2, 200)).cumsum(0))
+    history = run_fixed({"r2": tm.R2Score(), "ev": tm.ExplainedVariance()}, x, y, "mse", [1, 2], secure)
+    x, y = x.astype(float), y.astype(float)
+    for name, start in {"r2": 0, "pooled_r2": 0, "client_r2": 2, "train_r2": 2}.items():
+        assert history.last(name) == pytest.approx(sk.r2_score(y[start:], x[start:]), abs=1e-5)
+    assert history.last("pooled_ev") == pytest.approx(sk.explained_variance_score(y, x))
+    assert history.last("test_failures") == 0
+
+
+@SECURE
+def test_a_client_with_one_class_is_excluded_from_means_only(secure):
+    y = np.r_[np.zeros(50, int), np.arange(100) % 2]
+    x = np.random.default_rng(0).normal(y - 0.5)
+    metrics = {"auc": tm.AUROC("binary"), "ap": tm.AveragePrecision("binary"), "recall": tm.Recall("binary")}
+    history = run_fixed(metrics | {"binned": tm.AUROC("binary", thresholds=2000)}, x, y, "bce", [50], secure)
+    references = sk.roc_auc_score, sk.average_precision_score, lambda a, b: sk.recall_score(a, b > 0), sk.roc_auc_score
+    for name, reference in zip([*metrics, "binned"], references, strict=True):
+        for prefix, start in {"pooled": 0, "client": 50, "train": 50}.items():
+            assert history.last(f"{prefix}_{name}") == pytest.approx(reference(y[start:], x[start:]), abs=0.002)
+
+
+@pytest.mark.parametrize("average", ["macro", "weighted", None])
+@pytest.mark.parametrize("scale", [1, 100])
+def test_auc_of_a_confident_model_skips_absent_classes(average, scale):
+    random = np.random.default_rng(0)
+    y = random.choice(3, 300, p=[0.6, 0.3, 0.1])
+    x = scale * random.normal(np.eye(4)[y])
+    each = [sk.roc_auc_score(y == at, x[:, at] - logsumexp(np.delete(x, at, 1), 1)) for at in range(3)]
+    wanted = (
+        [np.average(each, weights=np.bincount(y) if average == "weighted" else None)] if average else [*each, np.nan]
+    )
+    pooled, _, [score] = pool(tm.AUROC("multiclass", num_classes=4, average=average), x, y, "cross_entropy", 1)
+    assert list(score.metrics.values()) == pytest.approx(wanted, nan_ok=True)
+    assert list(pooled.values()) == pytest.approx(wanted, abs=0.002, nan_ok=True)
+
+
+def test_undefined_values_do_not_silence_the_warning_about_a_failure(caplog):
+    x, y = np.ones((2, 12), "f"), np.zeros(2, int)
+    good, bad = ArrayDataset(x, y), ArrayDataset(x * np.float32([-3e38] + [3e38] * 11), y)
+    model = TorchModel(make_identity(12), metrics={"recall": tm.Recall("multiclass", num_classes=12, average=None)})
+    rc.run_sync(fedavg.app(model, [(good, good), (good, bad)], rounds=1, lr=1e-30))
+    warnings = "".join(record.getMessage() for record in caplog.records if record.levelname == "WARNING")
+    assert warnings.count("'recall_1' is nan") == 1 and "client2/trainer failed in round 1" in warnings
+
+
+def test_a_peer_with_one_class_is_excluded_from_the_mean():
+    parts = [(ArrayDataset(np.float32(y)[:, None], y),) * 2 for y in np.array([[0, 0], [0, 1], [1, 0]])]
+    model = TorchModel(make_identity(1), loss="bce", metrics={"auc": tm.AUROC("binary")})
+    assert rc.run_sync(dpsgd.app(model, parts, rounds=2)).last("client_auc") == 1
 
 
 def test_logits_between_0_and_1_are_not_taken_for_probabilities():

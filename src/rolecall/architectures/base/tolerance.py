@@ -57,6 +57,7 @@ class Tolerant(rc.Role):
 
     quorum: int | float = 0.5
     deadline_s: float | None = None
+    _odd_metrics: frozenset[str] = frozenset()  # not in `_warned`, where they would silence failures
     _warned: frozenset[tuple[rc.RoleId, str]] = frozenset()
     _first_with: Mapping[str, rc.RoleId] = {}
     """The member whose warning has explained each mistake."""
@@ -267,9 +268,9 @@ class Tolerant(rc.Role):
         """Warn, once each, about members' metrics that are infinite or NaN and therefore excluded from the means."""
         for who, item in measured.items():
             for name, value in odd_metrics(item).items():
-                if (who, name) not in self._warned and len(self._warned) < WARNINGS:
+                if name not in self._odd_metrics and len(self._odd_metrics) < WARNINGS:
                     self.logger.warning("%s: its metric %r is %s in round %d; not averaged", who, name, value, round)
-                    self._warned |= {(who, name)}
+                    self._odd_metrics |= {name}
 
     def leave_out(self, failures: Mapping[rc.RoleId, BaseException], round: int) -> None:
         """Report members that failed in a round, each with the metrics `left_out` and `why`.

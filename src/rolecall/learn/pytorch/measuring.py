@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
 
 import numpy as np
@@ -17,7 +18,16 @@ from rolecall.learn.metrics import MOST_METRICS, as_number, metrics_fault
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.internals import tree_map_only
 from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, described
-from rolecall.learn.pytorch.metric_states import get_task, is_summable, list_states, read_states, with_states
+from rolecall.learn.pytorch.metric_states import (
+    get_task,
+    is_summable,
+    list_states,
+    needs_bins,
+    read_states,
+    squash_scores,
+    with_states,
+)
+from rolecall.learn.pytorch.metric_values import compute_value, widen_regression
 
 _GUESSES = "#guesses"
 """A state of ours: how many batches torchmetrics has taken for logits, and how many for probabilities."""
@@ -75,6 +85,7 @@ class Measurement:
             getattr(metric, "reset", lambda: None)()  # of what the user has measured with it
             if isinstance(metric, nn.Module):
                 metric.cpu()  # its state has to be where the batches are, and clients may have different devices
+        self._widened = {name for name, metric in self._objects.items() if widen_regression(metric)}
 
     def add(self, outputs: Any, targets: torch.Tensor, loss: Criterion | None = None) -> None:
         """Take in a batch; `loss` is the one for this batch, where that is another."""
@@ -89,20 +100,28 @@ class Measurement:
             found, wanted = _on_cpu(loss.shift_for_metrics(outputs, targets)) if is_aligned else compared
             if (task := get_task(metric)) and isinstance(found, torch.Tensor) and found.is_floating_point():
                 found = self._normalize(name, task, found, loss)
+            elif name in self._widened:
+                found, wanted = tree_map_only(torch.Tensor, torch.Tensor.double, (found, wanted))
             _called(name, metric.update, found, wanted)
         if self._functions:
             self._batches.append(compared)
 
     def _normalize(self, name: str, task: str, scores: torch.Tensor, loss: Criterion) -> torch.Tensor:
-        """Convert the logits that torchmetrics would take for probabilities, as all of this batch are in [0, 1]."""
+        """Convert scores that torchmetrics would saturate, or take for probabilities as all are in [0, 1]."""
+        if task == "Multiclass" and scores.ndim < 2:
+            return scores
         is_within = bool(((scores >= 0) & (scores <= 1)).all())
+        metric, are_logits = self._objects[name], not is_within
         if task == "Multiclass" and isinstance(loss, Classes):
-            are_logits = is_within and scores.ndim > 1 and bool(((scores.sum(1) - 1).abs() > 0.01).any())
-            return scores.softmax(1) if are_logits else scores
-        if type(loss) is Logits:
-            return scores.sigmoid() if is_within else scores
-        if task != "Multiclass" or hasattr(self._objects[name], "thresholds"):  # an argmax is the same either way
+            are_logits = are_logits or bool(((scores.sum(1) - 1).abs() > 0.01).any())
+        elif type(loss) is Logits:
+            are_logits = True
+        elif task != "Multiclass" or hasattr(metric, "thresholds"):  # an argmax is the same either way
             self._guesses[name][int(is_within)] += 1
+        if needs_bins(metric):
+            return squash_scores(scores, task, are_logits)
+        if are_logits and is_within:
+            return scores.softmax(1) if task == "Multiclass" else scores.sigmoid()
         return scores
 
     def states(self) -> Tensors:
@@ -121,7 +140,7 @@ class Measurement:
 
     @torch.no_grad()
     def _compute(self) -> dict[str, float]:
-        found = {name: _called(name, metric.compute) for name, metric in self._objects.items()}
+        found = {name: _called(name, partial(compute_value, metric)) for name, metric in self._objects.items()}
         if self._functions:
             outputs, targets = (_joined(part) for part in zip(*self._batches, strict=True))
             found |= {name: _called(name, metric, outputs, targets) for name, metric in self._functions.items()}
@@ -139,7 +158,7 @@ def compute_pooled(name: str, metric: Any, states: dict[str, Array]) -> dict[str
         cure = "Use loss='bce' or 'cross_entropy', or let the module return probabilities"
         raise CallerError(f"torchmetrics took some batches for logits and others for probabilities. {cure}.")
     own = {key: states[key] for key in list_states(metric)}
-    return _to_numbers({name: _called(name, lambda: with_states(metric, own).compute())})
+    return _to_numbers({name: _called(name, lambda: compute_value(with_states(metric, own)))})
 
 
 def _on_cpu(pair: tuple[Any, Any]) -> tuple[Any, Any]:

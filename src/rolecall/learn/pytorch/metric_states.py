@@ -7,14 +7,15 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+import numpy as np
 import torch
 
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.pytorch.internals import has_summed_states, load_metric_states
 
-_EDGES: Final = torch.linspace(-4.5, 3.5, 2047, dtype=torch.float64, device="cpu").sinh().sigmoid()
-"""The probabilities between the bins of a curve, from logits of -45 to 16.5. Equal widths would put all scores of a
-rare class, or of a confident model, into a few bins."""
+_EDGES: Final = torch.from_numpy(np.interp(np.arange(2047), [0, 127, 1919, 2046], [-8, -4, 4, 8])).sigmoid()
+"""The `squash_scores` between the bins of a curve: fine for logits up to ±27, coarse up to ±1,490. Equal widths of
+probability would put all scores of a rare class, or of a confident model, into a few bins."""
 
 
 def get_task(metric: object) -> str | None:
@@ -25,24 +26,24 @@ def get_task(metric: object) -> str | None:
 
 def is_summable(metric: object) -> bool:
     """Return whether the metric of several datasets follows from the sum of their `read_states`."""
-    return _needs_bins(metric) or has_summed_states(metric)
+    return needs_bins(metric) or has_summed_states(metric)
 
 
 def list_states(metric: Any) -> set[str]:
     """Return the names of `read_states`."""
-    return {"bins"} if _needs_bins(metric) else set(metric.metric_state)
+    return {"bins"} if needs_bins(metric) else set(metric.metric_state)
 
 
 def read_states(metric: Any) -> dict[str, Array]:
     """Return the states of a summable metric, as int64 or float64."""
-    states = {"bins": _count_bins(metric)} if _needs_bins(metric) else metric.metric_state
+    states = {"bins": _count_bins(metric)} if needs_bins(metric) else metric.metric_state
     return {name: (each.double() if each.is_floating_point() else each.long()).numpy() for name, each in states.items()}
 
 
 def with_states(metric: Any, summed: Mapping[str, Array]) -> Any:
     """Return a copy of a metric that has the sums of `read_states` as its states."""
     states = {name: torch.tensor(value, device="cpu") for name, value in summed.items()}
-    if _needs_bins(metric):
+    if needs_bins(metric):
         below = torch.nn.functional.pad(states["bins"].cumsum(-1), (1, 0))
         matrices = torch.stack([below, below[..., -1:] - below], -1).movedim(2, 0)  # threshold, class, label, predicted
         thresholds = torch.linspace(0, 1, len(matrices), device="cpu")  # an area depends only on their order
@@ -52,9 +53,30 @@ def with_states(metric: Any, summed: Mapping[str, Array]) -> Any:
     return metric
 
 
-def _needs_bins(metric: Any) -> bool:
-    is_area = get_task(metric) is not None and type(metric).__name__.endswith(("AUROC", "AveragePrecision"))
-    return is_area and metric.thresholds is None
+def is_area(metric: object) -> bool:
+    """Return whether a metric is the AUC or average precision of torchmetrics."""
+    return get_task(metric) is not None and type(metric).__name__.endswith(("AUROC", "AveragePrecision"))
+
+
+def needs_bins(metric: Any) -> bool:
+    """Return whether a metric is an area that keeps all scores. These must be `squash_scores`."""
+    return is_area(metric) and metric.thresholds is None
+
+
+def squash_scores(scores: torch.Tensor, task: str, are_logits: bool) -> torch.Tensor:
+    """Return values in [0, 1] that are ordered like the probabilities, but do not saturate for large logits."""
+    odds = scores.double() if are_logits else scores.double().logit()
+    if are_logits and task == "Multiclass":
+        logs, top = odds.log_softmax(1), odds.argmax(1, keepdim=True)
+        others = logs.scatter(1, top, -torch.inf).logsumexp(1, keepdim=True)  # 1 - p may round to 0 for the top class
+        odds = logs - (-logs.exp()).log1p().scatter(1, top, others)
+    return odds.asinh().sigmoid()
+
+
+def count_labels(metric: Any) -> torch.Tensor:
+    """Return for each class of an area its numbers of negative and positive samples."""
+    counts: torch.Tensor = _count_bins(metric) if needs_bins(metric) else metric.confmat[0]
+    return counts.sum(-1).reshape(-1, 2)
 
 
 def _count_bins(metric: Any) -> torch.Tensor:

@@ -25,7 +25,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, Gradient, Parametric, Scorable, Score, label_histogram, test_set
 from rolecall.learn.data.dataset import class_labels
 from rolecall.learn.data.items import AnyDataset
-from rolecall.learn.metrics import get_summable_metrics, metrics_fault, numbers, pool_metrics
+from rolecall.learn.metrics import get_summable_metrics, metrics_fault, numbers, odd_metrics, pool_metrics
 from rolecall.learn.model import computation
 
 
@@ -249,7 +249,9 @@ class HeldOutTester(RoundHooks):
             if isinstance(self.model, Scorable):
                 evaluate = computation(self.model.evaluate, self.model, held_out)
                 score = await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)
-                self.log(**{f"client_{name}": value for name, value in numbers(score).items()}, round=round)
+                undefined = odd_metrics(score)  # one NaN would make the mean over the nodes NaN
+                values = {f"client_{name}": value for name, value in numbers(score).items() if name not in undefined}
+                self.log(**values, round=round)
             elif (self.id, "evaluate") not in self._warned:
                 self.logger.warning("its held-out data is not used for testing: the model has no method `evaluate`")
                 self._warned |= {(self.id, "evaluate")}
