@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 import msgspec
@@ -14,15 +15,32 @@ from rolecall.core.tensors import Tensors
 AVERAGED: Final[tuple[Part, ...]] = ("trained", "statistics")
 
 
+def _find_running_statistics(spec: Spec) -> dict[str, str]:
+    """Return the name of each normalization layer's running variance, with that of its mean."""
+    found: dict[str, str] = {}
+    for entry in spec:
+        if torch := re.fullmatch(r"(.*)num_batches_tracked", entry.name):
+            found[f"{torch[1]}running_var"] = f"{torch[1]}running_mean"
+        elif keras := re.fullmatch(r"(\d+)\.moving_variance", entry.name):  # KerasModel numbers the weights
+            found[entry.name] = f"{int(keras[1]) - 1}.moving_mean"
+        elif flax := re.fullmatch(r"(batch_stats\b.*)\.var(\.value|)", entry.name):
+            found[entry.name] = f"{flax[1]}.mean{flax[2]}"
+    return found
+
+
+def list_step_counters(spec: Spec) -> list[str]:
+    """Return the scalar counters other than BatchNorm's. They are not updated, as they reveal a client's size."""
+    names = (entry.name for entry in spec if entry.part == "counter" and not entry.shape)
+    return [name for name in names if not name.endswith("num_batches_tracked")]
+
+
 def list_fixed_buffers(spec: Spec) -> list[str]:
     """Return the float buffers that differential privacy neither updates nor adds noise to.
 
     These are all but the running statistics of normalization layers: most are constants, such as masks, which noise
     would break. Only the names decide, because whether a buffer has changed depends on private data.
     """
-    suffix = "num_batches_tracked"
-    layers = [entry.name.removesuffix(suffix) for entry in spec if entry.name.endswith(suffix)]
-    running = {layer + name for layer in layers for name in ("running_mean", "running_var")}
+    running = {name for pair in _find_running_statistics(spec).items() for name in pair}
     return [entry.name for entry in spec if entry.part == "statistics" and entry.name not in running]
 
 
@@ -48,6 +66,6 @@ def apply_change(params: Tensors, change: npt.NDArray[np.float64], parts: tuple[
 def apply_noisy_change(params: Tensors, change: npt.NDArray[np.float64]) -> Tensors:
     """Like `apply_change` from `freeze_buffers(params)`; a variance that would not be positive keeps its value."""
     moved = apply_change(freeze_buffers(params), change).of_spec(params.spec, "the model")
-    names = {entry.name: entry.name for entry in params.spec if entry.name.endswith("running_var")}
+    names = {name: name for name in _find_running_statistics(params.spec) if name in params}
     before, after = params.select(names), moved.select(names)
     return moved.replace(after.like(np.where(after.flat > 0, after.flat, before.flat)))
