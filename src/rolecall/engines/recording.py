@@ -192,10 +192,14 @@ def describe_run(app: App, architecture: str, engine: str, run_dir: Path) -> Run
 
 def _summary(history: History, info: RunInfo, series: Series) -> Summary:
     points = series.points()
+    rounds = int(points[-1][0]) if points and series.clock == "round" else None
+    epsilon = history.last("epsilon")
+    # A resumed run also has the stops that it has continued from.
+    stops = [metric.values.get("round") for metric in history.metrics if metric.values.get("stopped_early")]
     return Summary(
         status="stopped" if history.status == "stopped" else "ok",
         architecture=info.architecture,
-        rounds=int(points[-1][0]) if points and series.clock == "round" else None,
+        rounds=rounds,
         accuracy=series.tested("accuracy"),
         wall_s=history.wall_s,
         digest=history.digest if history.final is not None else None,
@@ -208,6 +212,8 @@ def _summary(history: History, info: RunInfo, series: Series) -> Summary:
         left_out=absences(history.metrics),
         main_metric=series.main_metric,
         main_value=series.main_value,
+        epsilon=epsilon if isinstance(epsilon, float) else None,
+        stopped_early=any(isinstance(stop, int) and stop >= (rounds or 0) for stop in stops),
         best_round=history.best_round,
         lost_nodes=history.lost_nodes,
         failures=history.failures,

@@ -296,6 +296,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     `left_out` has the roles that were absent from rounds; `best_round` is that of `best-model.safetensors`.
     `lost_nodes` has the reason for each node that was lost, and `failures` what was done about each role that failed.
     `main_metric` is the name of the run's main metric, and `main_value` its last value.
+    `epsilon` is the privacy spent; `stopped_early` says that its budget or early stopping ended the run.
     """
 
     status: Status
@@ -307,6 +308,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     loss: float | None = None
     main_metric: str | None = None
     main_value: float | None = None
+    epsilon: float | None = None
+    stopped_early: bool = False
     consensus: float | None = None
     local_only: float | None = None
     solo: float | None = None  # the deprecated name of `local_only`
