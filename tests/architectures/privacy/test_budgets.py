@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ import rolecall as rc
 from rolecall.architectures import diloco, fedavg
 from rolecall.architectures.base import CyclicSelector
 from rolecall.errors import ApplicationFailed
+from rolecall.learn import SklearnModel
 from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, NoisyRounds, compute_epsilon
 from rolecall.learn.privacy.budget import calibrate_noise
 from tests.architectures.small import start
@@ -156,3 +158,38 @@ def test_impossible_settings_fail_before_anything_is_spent(privacy, options, pro
     with pytest.raises(ApplicationFailed, match=problem) as failed:
         run(build(privacy=privacy, **options))
     assert failed.value.history.last("epsilon") is None
+
+
+@KINDS
+def test_a_budget_replaces_only_the_default_noise(kind):
+    assert kind().noise_multiplier == 1 and kind() == kind(1.0)
+    assert replace(replace(kind(), clip=0.5), epsilon=8) == kind(clip=0.5, epsilon=8)
+    assert replace(kind(1.0), epsilon=8).noise_multiplier == 1
+
+
+@pytest.mark.parametrize(("noise", "secure"), [(None, None), (None, "secagg"), (4, None)])
+def test_a_trainer_keeps_its_own_budget_also_after_a_resume(noise, secure, tmp_path, caplog):
+    app = build(rounds=3, privacy=LocalDP(noise, epsilon=4), secure=secure)
+    app = rc.replace(app, "client2/trainer", privacy=rc.ElementSpec(value=LocalDP(noise, epsilon=3.3)))
+    history = run(app, checkpoints=tmp_path)
+    used = (noise or history.last("noise_multiplier")) / 2
+    assert compute_reference([used], count=2) < 3.3 < compute_reference([used], count=3)
+    assert values(history, "clients") == [5, 5, 4] and "its own budget of epsilon=3.3" in caplog.text
+    resumed = run(app, resume=tmp_path, overrides=["rounds=4", "privacy=local(epsilon=5)"])
+    assert values(resumed, "clients") == [5, 5, 4, 4]
+
+
+def test_the_summary_has_epsilon_and_says_whether_the_budget_ended_the_run(tmp_path):
+    for budget, rounds, resume in (1.9, 3, None), (1.91, 3, tmp_path / "1.9"), (9, 5, tmp_path / "1.91"):
+        directory = tmp_path / str(budget)
+        rc.run_sync(build(rounds=5, privacy=CentralDP(4, epsilon=budget)), run_dir=directory, resume=resume)
+        summary = json.loads((directory / "summary.json").read_text())
+        assert summary["epsilon"] == pytest.approx(compute_reference([4], count=rounds), rel=1e-4)
+        assert (summary["rounds"], summary["stopped_early"]) == (rounds, rounds < 5)
+
+
+@KINDS
+def test_a_step_counter_is_not_revealed_and_a_warning_names_it(kind, caplog):
+    model = SklearnModel(pytest.importorskip("sklearn.linear_model").SGDClassifier(), inputs=64, classes=10)
+    assert run(fedavg.app(model, "digits", clients=2, rounds=1, privacy=kind())).final["steps"] == 0
+    assert "not updated by training: steps" in caplog.text

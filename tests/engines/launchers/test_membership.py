@@ -199,6 +199,25 @@ def test_a_pattern_admits_matching_nodes_also_after_a_resume(federation, study, 
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize(("kind", "rate", "sensitivity"), [("central", 0.5, 1), ("local", 1.0, 2)])
+def test_a_pattern_keeps_a_privacy_budget_when_sites_are_added(federation, study, tmp_path, kind, rate, sensitivity):
+    accounting = pytest.importorskip("dp_accounting")
+    (path := tmp_path / "rows.csv").write_text("a,b,y\n" + "".join(f"{i},{i % 7},{i % 2}\n" for i in range(20)))
+    table = SiteTable("rows", label="y", numeric={"a": (10, 5), "b": (3, 2)}, classes=["0", "1"], path=str(path))
+    given = {"checkpoints": tmp_path / "saved", "resume": "last", "wait_for_nodes_s": 0}
+    reference = accounting.pld.PLDAccountant(value_discretization_interval=1e-3)
+    for names, nodes, rounds, budget in (["server", "site-a", "site-b"], 3, 2, 2), (["site-c"], 4, 4, 3):
+        federation.start(*names)
+        options = {"rounds": rounds, "fraction": rate, "privacy": f"{kind}(epsilon={budget})"}
+        app = fedavg.app(study.Mean(), table, clients="site-*", **options)
+        history = federation.run(app, lambda: False, min_nodes=nodes, **given)
+        noise = accounting.GaussianDpEvent(history.last("noise_multiplier") / sensitivity)
+        reference.compose(accounting.PoissonSampledDpEvent(rate, noise), 2)
+        assert history.last("epsilon") == pytest.approx(reference.get_epsilon(1e-5), rel=1e-3)
+        assert 0.98 * budget <= history.last("epsilon") <= budget
+
+
+@pytest.mark.soak
 def test_a_server_that_the_run_starts_admits_sites_by_pattern(federation, study, tmp_path):
     (tmp_path / "rows.csv").write_text("a,b,y\n" + "".join(f"{i},{i % 7},{i % 2}\n" for i in range(30)))
     table, flags = SiteTable("rows", label="y", numeric=["a", "b"]), ["--data", f"rows={tmp_path / 'rows.csv'}"]

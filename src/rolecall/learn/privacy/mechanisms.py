@@ -15,6 +15,8 @@ from rolecall.core.privacy_account import ClientSampling
 from rolecall.learn.privacy.keystream import KeyStream
 
 _CHUNK: Final = 1 << 16
+_DEFAULT_NOISE: Final = float("1")
+"""A distinct object, so that the default is recognized when `dataclasses.replace` passes it on with an epsilon."""
 
 
 @dataclass(frozen=True)
@@ -50,8 +52,8 @@ class GaussianPrivacy:
     def __post_init__(self) -> None:
         if self.epsilon is not None:
             check_number(self, "epsilon", self.epsilon, above=0)
-        elif self.noise_multiplier is None:
-            object.__setattr__(self, "noise_multiplier", 1.0)
+        if self.noise_multiplier is None or self.noise_multiplier is _DEFAULT_NOISE:
+            object.__setattr__(self, "noise_multiplier", _DEFAULT_NOISE if self.epsilon is None else None)
         given = self.noise_multiplier
         noise = 0.0 if given is None else check_number(self, "noise_multiplier", given, minimum=0)
         check_number(self, "clip", self.clip, above=0)

@@ -24,7 +24,7 @@ from rolecall.architectures.base.tolerance import Sent, answered, ask_optional
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
 from rolecall.architectures.base.transforming import keeps_state
 from rolecall.core.errors import CallerError, ConfigError
-from rolecall.core.privacy_account import PrivacyRelease
+from rolecall.core.privacy_account import NoisyRounds, PrivacyRelease
 from rolecall.core.signatures import Signature
 from rolecall.core.site_policy import SitePolicy, get_site_policy
 from rolecall.core.tensors import Tensors
@@ -32,13 +32,14 @@ from rolecall.learn import Gradient, Update, mean_metrics
 from rolecall.learn.merging import Weighting, validate_updates
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import CentralDP, ClientSampling, LocalDP, SecureSum, clip_change
-from rolecall.learn.privacy.accounting import PrivacyLedger
+from rolecall.learn.privacy.accounting import UNSAMPLED, PrivacyLedger, compute_epsilon, load_accounting
 from rolecall.learn.privacy.changes import (
     AVERAGED,
     apply_noisy_change,
     compute_change,
     freeze_buffers,
     list_fixed_buffers,
+    list_step_counters,
 )
 from rolecall.learn.privacy.keystream import KeyStream
 from rolecall.learn.privacy.summands import SummandFormat, UpdateSum
@@ -46,6 +47,7 @@ from rolecall.learn.privacy.summands import SummandFormat, UpdateSum
 UNCLIPPED: Final = "unclipped"
 """The metric in which a client with `LocalDP` says, with noise, whether its change was within the bound."""
 _NOTABLE_EXPOSURE: Final = 2.0**-20
+_ROUNDING: Final = 1e-9
 _PLANNED_ROUNDS: Final = 100
 """The most rounds among which the risk of a small sample is divided; `rounds` may only stand for "until stopped"."""
 
@@ -82,14 +84,21 @@ class SecretSampling(rc.Extension, ClientSelector):
 
 
 class ClippingState(msgspec.Struct, omit_defaults=True):
-    """The adaptive clipping bound; None before its first change. A trainer also keeps a round and its noise here."""
+    """The adaptive clipping bound; None before its first change."""
 
     bound: float | None = None
-    calibrated: tuple[int, float] | None = None
 
     def get_bound(self, privacy: CentralDP | LocalDP) -> float:
         """Return the bound of the current round."""
         return privacy.clip if privacy.quantile is None or self.bound is None else self.bound
+
+
+class NoiseState(ClippingState, omit_defaults=True):
+    """A trainer's clipping bound, the noise multiplier that it was sent for a round, and the budget it has used."""
+
+    round_noise: tuple[int, float] | None = None
+    cost: float = 0.0
+    """The sum of `noise_multiplier**-2` over the updates that it has sent under a budget."""
 
 
 class NoisyUpdate(Update, frozen=True, omit_defaults=True):
@@ -102,13 +111,13 @@ class PrivateTraining(rc.Extension, Learner):
     """Extends a trainer: with `LocalDP`, clips its change and adds noise, and reports no loss or metrics."""
 
     privacy: CentralDP | LocalDP | None = rc.element(optional=True)
-    clipping = rc.State(ClippingState)
+    clipping = rc.State(NoiseState)
     _calibrated: LocalDP | None = None
 
     @rc.service
     async def set_noise(self, round: int, multiplier: float) -> None:
         """Set the calibrated noise of a round. It is ignored if the trainer's own settings have a multiplier."""
-        self.clipping.calibrated = round, multiplier
+        self.clipping.round_noise = round, multiplier
 
     @rc.service
     async def set_clipping_bound(self, bound: float) -> None:
@@ -125,7 +134,7 @@ class PrivateTraining(rc.Extension, Learner):
     def _get_calibrated(self, round: int) -> LocalDP | None:
         if not isinstance(self.privacy, LocalDP) or self.privacy.noise_multiplier is not None:
             return None
-        if (calibrated := self.clipping.calibrated) is None or calibrated[0] != round:
+        if (calibrated := self.clipping.round_noise) is None or calibrated[0] != round:
             raise CallerError(f"{self.id} has not received the noise multiplier of round {round}, and sends no update.")
         return dataclasses.replace(self.privacy, noise_multiplier=calibrated[1])
 
@@ -137,7 +146,21 @@ class PrivateTraining(rc.Extension, Learner):
             return result
         if not isinstance(result, Update):
             raise ConfigError("privacy", f"{self.id} would send a gradient without noise", hint="Return an update")
+        await self._charge_update(privacy)
         return cast(Sent, await merging(self, params, self._privatize, privacy, result, params, round))
+
+    async def _charge_update(self, privacy: LocalDP) -> None:
+        """Refuse an update beyond the trainer's own budget, which may be lower than the coordinator's."""
+        if privacy.epsilon is None:
+            return
+        await self.compute(load_accounting, cost=0)  # only the import is slow; no other call may run during the rest
+        noise = privacy.get_noise()
+        cost = self.clipping.cost + (noise**-2 if noise else math.inf)
+        if compute_epsilon([NoisyRounds(UNSAMPLED, cost**-0.5)], privacy.delta) <= privacy.epsilon + _ROUNDING:
+            self.clipping.cost = cost
+            return
+        problem = f"an update with the noise multiplier {noise:g} would exceed its own budget"
+        raise CallerError(f"{self.id}: {problem} of epsilon={privacy.epsilon:g}. Give all roles the same `privacy`.")
 
     def _privatize(self, privacy: LocalDP, update: Update, params: Tensors, round: int) -> Update:
         bound = self.clipping.get_bound(privacy)
@@ -242,9 +265,10 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
             self._warn_first(f"{text} quantile=%g. {hint}", vote_noise, privacy.quantile)
 
     def _name_fixed_buffers(self, params: Tensors) -> None:
-        if fixed := list_fixed_buffers(params.spec):
+        if fixed := list_fixed_buffers(params.spec) + list_step_counters(params.spec):
             names = ", ".join(fixed[:3]) + (f" and {len(fixed) - 3} more" if len(fixed) > 3 else "")
-            self.logger.warning("with privacy=, these buffers are not updated by training: %s", names)
+            hint = "Ignore this for constants; otherwise see 'BatchNorm and other buffers' in the manual"
+            self.logger.warning("with privacy=, these buffers are not updated by training: %s. %s", names, hint)
 
     async def _collect(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Collected[Update]:
         self._protected_rounds += 1

@@ -291,14 +291,14 @@ class SecureSummation(Tolerant):
                 required[who] = reply.min_clients
 
         await stages.run(orders, add_keys)
-        if stages.test_limits is None:
+        if stages.sums_updates:
             await self._check_noise(noises, round)
         if overflows:  # excluding them would bias the model against the clients with the most data
             who = min(overflows)
             cause = "Each change is multiplied by its client's weight, by default the number of samples."
             raise FixedPointOverflow(f"{who} in round {round}: {overflows[who][:500]} {cause}")
         needed = max(1, Within(quorum=self.quorum).least(len(keys) + len(stages.failures)))
-        if stages.test_limits is None and len(keys) < needed:
+        if stages.sums_updates and len(keys) < needed:
             self._close_round(dict.fromkeys(stages.clients, Update(stages.params, 1)), stages.failures, round)
         metrics = sorted(names)[:MOST_METRICS]
         if required:
@@ -360,8 +360,8 @@ class _Stages:
         clients: dict[rc.RoleId, SecureTraining],
         test_limits: Within | None = None,
     ) -> None:
-        self.test_limits: Within | None = test_limits
-        """The quorum and deadline of a sum of scores; None in a sum of updates."""
+        self.sums_updates: bool = test_limits is None
+        self._test_limits = test_limits
         self._role = role
         self._round = round
         self.params = params
@@ -392,12 +392,12 @@ class _Stages:
         self.clients = {who: client for who, client in self.clients.items() if who not in errors}
 
     async def _receive(self, who: rc.RoleId, order: SecureOrder | None) -> SecureReply:
-        deadline_s = (self.test_limits or self._role).deadline_s
+        deadline_s = (self._test_limits or self._role).deadline_s
         with anyio.move_on_after(deadline_s):
             if order is not None:
                 await self.clients[who].secure_orders.put(order)
             if (reply := await anext(self.streams[who], None)) is None:
                 raise SecureSumFailed(f"{who} ended its part of a secure sum early.")
             return cast(SecureReply, reply)
-        channel = "evaluate_securely" if self.test_limits else "train_securely"
+        channel = "train_securely" if self.sums_updates else "evaluate_securely"
         raise rc.errors.DeadlineExceeded(f"{who}.{channel}", deadline_s or 0)

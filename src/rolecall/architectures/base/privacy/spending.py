@@ -60,8 +60,7 @@ class PrivacySpender(rc.Role):
         if self._noise_plan[0] != (settings := (privacy, plan, self.rounds)):
             if noise is None:
                 noise = await self.compute(calibrate_noise, *budget, plan, self.rounds, cost=0)
-            query = structs.replace(_apply_noise(privacy, release, NoisyRounds(sampling, noise))[1], count=0)
-            self.ledger = PrivacyLedger(await record_release(self, query, int(privacy.lost_rounds)))
+            await self._read_ledger(*_apply_noise(privacy, release, NoisyRounds(sampling, noise)))
             # Local noise stays as it is: a client that missed a change could exceed the budget in a repeated round.
             if privacy.noise_multiplier is None and isinstance(privacy, CentralDP):
                 remaining = NoisyRounds(plan, noise, max(1, self.rounds - release.round + 1))
@@ -70,6 +69,11 @@ class PrivacySpender(rc.Role):
             self._noise_plan = settings, float(noise)
         return self._noise_plan[1]
 
+    async def _read_ledger(self, privacy: CentralDP | LocalDP, planned: PrivacyRelease) -> None:
+        """Fetch the totals without recording `planned`, whose settings only serve to charge lost rounds."""
+        query = structs.replace(planned, count=0)
+        self.ledger = PrivacyLedger(await record_release(self, query, int(privacy.lost_rounds)))
+
     async def _is_affordable(self, privacy: CentralDP | LocalDP, planned: NoisyRounds) -> bool:
         if privacy.epsilon is None:
             return True
@@ -77,7 +81,8 @@ class PrivacySpender(rc.Role):
         return await self.compute(compute_epsilon, rounds, privacy.delta, cost=0) <= privacy.epsilon
 
     def _stop_after(self, round: int, privacy: CentralDP | LocalDP) -> None:
-        text = "stopping after round %d of %d: another would exceed the budget of %sepsilon=%g. Raise it to train on"
+        text = "stopping after round %d of %d: another would exceed the budget of %sepsilon=%g."
+        text += " Raise it to continue training"
         self.logger.warning(text, round, self.rounds, "simulated " * privacy.is_simulated, privacy.epsilon)
         self.log(round=round, stopped_early=True)
         self.rounds = round
