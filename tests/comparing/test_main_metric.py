@@ -12,16 +12,19 @@ import msgspec
 import numpy as np
 import pytest
 import torch
+from sklearn.linear_model import SGDRegressor
 from torch import nn
+from torchmetrics import MeanSquaredError, SpearmanCorrCoef
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedavg
+from rolecall.architectures import dpsgd, fedavg, fedbuff, fedrep, local_only
 from rolecall.comparing import Comparison
+from rolecall.control.cluster_run import FetchedOutcome
 from rolecall.dashboard.watching import WatchedRun
 from rolecall.engines.recording import describe_run
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.errors import CallerError, ConfigError
-from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel
+from rolecall.learn import ArrayDataset, EarlyStopping, SklearnModel, TorchModel
 from rolecall.learn.privacy import CentralDP
 from rolecall.observe.events import Summary
 from rolecall.observe.progress import PlainProgress
@@ -29,6 +32,8 @@ from rolecall.observe.progress import PlainProgress
 X = np.random.default_rng(0).standard_normal((90, 2), dtype=np.float32)
 Y = 20 * X[:, 0] + 1
 DATA = ArrayDataset(X, Y)
+HELD_OUT = (slice(60, 65), slice(65, 75), slice(75, 90))
+PAIRS = [(ArrayDataset(X[i:60:3], Y[i:60:3]), ArrayDataset(X[at], Y[at])) for i, at in enumerate(HELD_OUT)]
 
 
 def mae(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -67,6 +72,7 @@ def test_run_follows_the_main_metric(tmp_path: Path, named: str | None, name: st
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert (summary["main_metric"], summary["main_value"], summary["accuracy"]) == (name, history.last(name), None)
     assert watch(tmp_path).describe()["metrics"][0] == name
+    assert f"\n{name}: {history.last(name)}\n" in FetchedOutcome.read(tmp_path).describe()
     assert ("\nmain_metric: max mae\n" in (tmp_path / "app.yaml").read_text()) == (named is not None)
     progress = PlainProgress(out := io.StringIO())
     progress.started(describe_run(history.app, "fedavg", "local", tmp_path))
@@ -159,3 +165,82 @@ def test_regression_is_compared_by_its_loss() -> None:
     assert comparison.plot_summary().axes[0].get_xlabel() == "final test loss"
     with pytest.raises(CallerError, match="expected one of 'loss', 'mae'"):
         comparison.plot(metric="accuracy")
+
+
+def make_pooling_model(**more: Any) -> TorchModel:
+    metrics = {"rmse": MeanSquaredError(squared=False), **more}
+    return TorchModel(lambda: nn.Linear(2, 1), loss="mse", metrics=metrics, seed=0)
+
+
+@pytest.mark.parametrize("test", [None, DATA])
+def test_comparison_tests_on_the_clients_data(test: Any) -> None:
+    options = {"test": test, "rounds": 2, "seeds": 1, "main_metric": "min pooled_rmse", "keep_models": True}
+    for run in rc.compare([fedavg.app, dpsgd.app], make_pooling_model(), PAIRS, **options).runs:
+        models = [*run.models.values()] * 3
+        errors = [(X[at] @ models[i]["weight"][0] + models[i]["bias"] - Y[at]) ** 2 for i, at in enumerate(HELD_OUT)]
+        mean = np.average([each.mean() ** 0.5 for each in errors], weights=[5, 10, 15])
+        scores = run.points[-1].scores
+        assert scores["pooled_rmse"] == pytest.approx(np.concatenate(errors).mean() ** 0.5, rel=1e-5)
+        assert scores["rmse" if test is None else "client_rmse"] == pytest.approx(mean, rel=1e-5)
+
+
+@pytest.mark.filterwarnings("ignore:Metric `SpearmanCorrcoef`")
+def test_comparison_without_test_data_holds_out_like_a_run(caplog: pytest.LogCaptureFixture) -> None:
+    model = make_pooling_model(rank=SpearmanCorrCoef())
+    [row] = rc.compare([fedavg.app], model, DATA, clients=3, rounds=2, seeds=1).summary()
+    assert caplog.text.count("no pooled_rank") == 1
+    assert row["pooled_rmse"] == rc.run_sync(fedavg.app(model, DATA, clients=3, rounds=2, seed=0)).last("pooled_rmse")
+
+
+@pytest.mark.parametrize("builder", [fedavg.app, fedbuff.app])
+@pytest.mark.parametrize(("data", "warnings"), [(PAIRS, 0), (DATA, 1)])
+def test_missing_metric_is_reported_early(
+    builder: Any, data: Any, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = builder(make_pooling_model(), data, test=DATA, clients=3, rounds=4, main_metric="min pooled_rmse")
+    rc.run_sync(app, engine="sim")
+    assert caplog.text.count("first test did not log 'pooled_rmse'") == warnings
+
+
+def test_unusable_names_are_refused() -> None:
+    with pytest.raises(ConfigError, match="SklearnModel cannot pool"):
+        fedavg.app(SklearnModel(SGDRegressor(), inputs=2), DATA, main_metric="max pooled_f1")
+    with pytest.raises(ConfigError, match="rise or fall"):
+        build(main_metric="client_neg_log_loss")
+    with pytest.warns(UserWarning, match="mode="):
+        assert EarlyStopping(metric="neg_loss").criterion == "min neg_loss"
+    with pytest.raises(rc.errors.ApplicationFailed, match="main_metric"):
+        rc.run_sync(build(main_metric="min maee", early_stopping=1))
+
+
+def test_target_of_a_regression_is_a_loss() -> None:
+    assert compare(target=300).summary()[0]["reached"] == 1
+
+
+def test_table_shows_each_test_set_once() -> None:
+    words = str(compare(test={"a": DATA, "b": ArrayDataset(X, Y + 9)})).split()
+    assert sorted(word for word in words if word.endswith(("loss", "mae"))) == ["a_mae", "b_loss", "b_mae", "loss"]
+    model = TorchModel(nn.Linear(2, 1), loss="mse", metrics={"a_loss": mae})
+    with pytest.raises(ConfigError, match="two metrics are named 'a_loss'"):
+        rc.compare([fedavg.app], model, DATA, test={"a": DATA, "b": DATA}, rounds=1)
+
+
+def test_long_names_stay_readable(tmp_path: Path) -> None:
+    name, vary = "long " * 40, {"privacy": [CentralDP(2.0), CentralDP(3.0)]}
+    comparison = compare({name: fedavg.app}, rounds=2, vary=vary, run_dir=tmp_path)
+    assert comparison.runs[0].options == {"privacy": "CentralDP(noise_multiplier=2.0)"}
+    assert len(list(tmp_path.glob("long*=[23].0-seed0"))) == 2
+    assert (str(comparison).count("CentralDP"), len(str(comparison).split("\n\n"))) == (2, 3)
+    comparison.plot(tmp_path / "curves.svg")
+    comparison.plot_summary(tmp_path / "summary.svg")
+
+
+@pytest.mark.parametrize("builder", [fedrep.app, local_only.app])
+def test_personal_models_are_ranked_by_held_out_data_everywhere(builder: Any, tmp_path: Path) -> None:
+    model = TorchModel(lambda: nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1)), loss="mse", seed=0)
+    app = builder(model, PAIRS, test=ArrayDataset(X, -Y), rounds=3, lr=0.002, seed=0)  # its test loss rises
+    history = rc.run_sync(app, run_dir=tmp_path, checkpoint_every=1)
+    assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == history.best_round == 3
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert summary["main_metric"] == history.main_metric == "client_loss"
+    assert (summary["main_value"], summary["loss"]) == pytest.approx([*map(history.last, ("client_loss", "loss"))])

@@ -226,7 +226,7 @@ def compare(
             stop_at=target if stop_at_target else None,
         )
         specs = run_specs(names, overrides or [], vary or [], seeds_of(seeds), work, amount, main_metric)
-        check_target(target, specs[0].main_metric)
+        check_target(target, specs[0].main_metric or "max accuracy")  # named datasets have classes
         stopped = ComparisonRunner(specs, out, jobs, printer, report).run()
         raise typer.Exit(int(ExitCode.STOPPED if stopped else ExitCode.OK))
 

@@ -56,7 +56,6 @@ def fetch(
         except BaseException:
             shutil.rmtree(directory, ignore_errors=True)  # a partial copy would look like a run that was killed
             raise
-        outcome = msgspec.structs.asdict(FetchedOutcome.read(directory))
-        shown = "".join(f"{key}: {value}\n" for key, value in outcome.items() if value is not None)
-        facts = {"id": str(source.id), "run_dir": str(directory), "files": files, **outcome}
-        printer.event("fetched", facts, f"{shown}run directory: {directory}")
+        outcome = FetchedOutcome.read(directory)
+        facts = {"id": str(source.id), "run_dir": str(directory), "files": files, **msgspec.structs.asdict(outcome)}
+        printer.event("fetched", facts, f"{outcome.describe()}run directory: {directory}")

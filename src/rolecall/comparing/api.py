@@ -18,7 +18,14 @@ from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.architectures.base.families.elements import has_personal_layers, made_model, model_element
 from rolecall.comparing.contenders import find_contender
-from rolecall.comparing.measuring import build_element, calibrates_noise, has_personal_clients, hold_out_everywhere
+from rolecall.comparing.measuring import (
+    build_element,
+    calibrates_noise,
+    find_held_out,
+    has_personal_clients,
+    has_test_data,
+    hold_out_everywhere,
+)
 from rolecall.comparing.meter import BudgetUnit, Measured, Point, measure
 from rolecall.comparing.planning import (
     ENDLESS,
@@ -30,6 +37,7 @@ from rolecall.comparing.planning import (
     plan_variants,
     remove_testers,
 )
+from rolecall.comparing.points import choose_metric
 from rolecall.comparing.recording import ComparedRecording
 from rolecall.comparing.results import Comparison
 from rolecall.comparing.runs import ComparedRun
@@ -81,7 +89,7 @@ def compare(
     """Run several architectures on the same work, in virtual time, and return their results.
 
     For each seed, all get the same partitions, initial weights, devices, links and budget. If the clients of any
-    contender have personal models or layers, all are measured by each client's model on its held-out data.
+    contender have personal models or layers, or there is no test data, all are measured on the clients' held-out data.
 
     Args:
         contenders: builders by name, or a list of them. A builder is a function of (model, data, **options) that
@@ -133,7 +141,14 @@ def compare(
         has_test=has_test,
         main_metric=main_metric,
     )
+    if not on_clients and test is None and getattr(data, "held_out", None) is None:
+        on_clients = not any(has_test_data(build_application(each, work, seeds[0])) for each in variants)
     check_target(target, main_metric)
+
+    def check_point(point: Point) -> None:
+        if point.accuracy is not None:  # only a test shows what the default metric is
+            check_target(target, str(choose_metric([point], main_metric)))
+
     runs = []
     for seed in seeds:
         for variant, name in zip(variants, _unique_labels(variants), strict=True):
@@ -156,6 +171,7 @@ def compare(
                     measured = measure_application(
                         app,
                         work,
+                        check_point,
                         unit=unit,
                         budget=amount,
                         every=amount / points,
@@ -243,7 +259,8 @@ def measure_application(
         if given is None:
             raise ConfigError("compare", "there is no test data to compare the models on", hint="Give test=")
     test = test_set(given) if test is None else test  # type: ignore[arg-type]
-    return measure(remove_testers(app), model=model, test=test, on_point=on_point, **measuring)
+    held_out = find_held_out(app, is_on_demand=callable(work.data))
+    return measure(remove_testers(app), model=model, test=test, held_out=held_out, on_point=on_point, **measuring)
 
 
 def choose_budget(given: Mapping[BudgetUnit, float | None], data: Any) -> tuple[BudgetUnit, float]:
@@ -277,7 +294,7 @@ def check_target(target: float | None, main_metric: str | None) -> None:
         return
     if not _is_number(target, Real, above=-math.inf):
         raise ConfigError("compare", f"the target is {target!r}", hint="Give a finite number")
-    if main_metric in (None, "max accuracy") and not 0 < target <= 1:
+    if main_metric == "max accuracy" and not 0 < target <= 1:
         hint = "Give an accuracy above 0 and at most 1, or name the target's metric, as in main_metric='loss'"
         raise ConfigError("compare", f"the target is {target}", hint=hint)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from itertools import combinations
+from itertools import combinations, islice
 from statistics import fmean
 from typing import Any
 
@@ -13,6 +13,7 @@ import msgspec
 from rolecall.app.resolution import deployment
 from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import App, ElementSpec
+from rolecall.architectures.base import ClientTester, HeldOutTester
 from rolecall.architectures.base.families.elements import has_personal_layers, validated_shard
 from rolecall.comparing.meter import Measured as Measured
 from rolecall.comparing.meter import Point as Point
@@ -123,13 +124,27 @@ def hold_out_everywhere(app: App) -> tuple[App, dict[RoleId, Dataset]]:
         return msgspec.structs.replace(spec, initialize=spec.initialize or hold_out)
 
     app = replace_elements(app, change)
-    by_node = {role.home: each for role, each in _list_hostings(app).items() if "data" in each.elements}
-    found = {each.id: _element(each.elements["data"], "data", app.seed or 0) for each in by_node.values()}
-    held_out = {role: data.held_out for role, data in found.items() if getattr(data, "held_out", None)}
-    if not held_out:
+    if not (held_out := _read_held_out(app)):
         hint = "Give each client an element `data` with at least two samples"
-        raise ConfigError(app.name, "no client holds out data to compare the personal models on", hint=hint)
+        raise ConfigError(app.name, "no client holds out data to compare the models on", hint=hint)
     return app, held_out
+
+
+def find_held_out(app: App, *, is_on_demand: bool) -> dict[RoleId, Dataset]:
+    """Return the held-out data that an application tests on; if it is loaded on demand, the first client decides."""
+    is_tested = any(issubclass(each.role_class, ClientTester | HeldOutTester) for each in _list_hostings(app).values())
+    return _read_held_out(app) if is_tested and (not is_on_demand or _read_held_out(app, 1)) else {}
+
+
+def has_test_data(app: App) -> bool:
+    """Return whether a role of an expanded application has test data."""
+    return any("test_data" in each.elements for each in _list_hostings(app).values())
+
+
+def _read_held_out(app: App, limit: int | None = None) -> dict[RoleId, Dataset]:
+    by_node = {role.home: each for role, each in _list_hostings(app).items() if "data" in each.elements}
+    found = ((each.id, _element(each.elements["data"], "data", app.seed or 0)) for each in by_node.values())
+    return {role: data.held_out for role, data in islice(found, limit) if getattr(data, "held_out", None)}
 
 
 def _list_hostings(app: App) -> dict[RoleId, ResolvedRole]:

@@ -70,6 +70,7 @@ def measure(
     on_point: Callable[[Point], None] = lambda point: None,
     on_models: Callable[[dict[str, Tensors]], None] | None = None,
     recording: ComparedRecording | None = None,
+    held_out: Mapping[RoleId, Dataset] | None = None,
 ) -> Measured:
     """Run an expanded application until it has spent `budget`.
 
@@ -83,13 +84,14 @@ def measure(
         on_point: called with each point.
         on_models: called with the complete models of the last point, by role.
         recording: where the run is written for the dashboard.
+        held_out: the clients' data for `client_NAME` and `pooled_NAME`, if `test` is a dataset.
 
     Raises:
         ApplicationFailed: a role failed; its error is the cause.
         ConfigError: the application ended earlier, has no model or not its main metric, or never spends its budget.
     """
     began = time.perf_counter()
-    tests = PointTester(model, test, test_samples, stop_at, on_point, app.main_metric)
+    tests = PointTester(model, test, test_samples, stop_at, on_point, app.main_metric, held_out or {})
     app = with_fields(app, main_metric=None)  # its roles do not test, so they never log it
     meter = _Meter(app, tests, unit, budget, every, recording)
     simulate(meter.run, seed=app.seed or 0, threads="inline")
@@ -198,6 +200,9 @@ class _Meter:
             self.models[holder.id] = initial
             if not is_peer:
                 self._polled.setdefault(node.name, []).append(holder)
+        if len(holders) > 1 and any(client.home not in self._holders for client in self._client_models):
+            problem = "it has several models, and it is not known which one to test on a client's data"
+            raise ConfigError(self._app.name, problem, hint="Give test=, or name one role in App.model")
 
     def _on_record(self, record: Record) -> None:
         if self._recording is not None:
@@ -324,7 +329,7 @@ class _Meter:
 
     def _test(self, spent: float, *, is_last: bool) -> None:
         self._due = min((spent // self._every + 1) * self._every, self._budget)
-        if self._tests.add(list(self.tested_models.values()), self._cost, is_last=is_last):
+        if self._tests.add(self.tested_models, self._cost, is_last=is_last):
             self._over.set()
 
     async def _await_end(self) -> None:

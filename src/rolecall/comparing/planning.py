@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from typing import Any, Final
 
 from msgspec import structs
@@ -77,6 +77,12 @@ def describe(value: Any, depth: int = 2) -> str:
         return str(value)
     if hasattr(value, "__name__"):
         return str(value.__name__)
+    if is_dataclass(value) and depth and len(repr(value)) > 80:
+        values = ((each, getattr(value, each.name)) for each in fields(value) if each.repr)
+        given = (
+            f"{each.name}={describe(held, depth - 1)}" for each, held in values if repr(held) != repr(each.default)
+        )
+        return f"{type(value).__name__}({', '.join(given)})"
     if " at 0x" not in repr(value):
         return str(value)
     known = [item for item in getattr(value, "__dict__", {}).items() if not item[0].startswith("_")] if depth else []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean
@@ -10,14 +11,16 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
-from rolecall.core.scores import MEASURES, MainMetric, rank_metric
+from rolecall.core.scores import MEASURES, MainMetric, add_prefixed, rank_metric, suggest_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.models import HeldModel
 from rolecall.learn import Dataset, Scorable, personal
 from rolecall.learn.data.views import part_of
 from rolecall.learn.metrics import mean_metrics, numbers, pool_metrics
+
+logger = logging.getLogger(__name__)
 
 _COLUMNS: Final = (
     "name", "seed", "contender", "unprotected", "runs", "failed", "spread", "best", "reached", "wall_s",
@@ -41,7 +44,7 @@ class Point(msgspec.Struct, frozen=True):
             server's model within a round has a fraction.
         epsilon: the privacy spent, where the run reports a finite one.
         metrics: the model's other metrics, averaged like the accuracy, and `SET_NAME` for each of several test sets.
-            Also `simulated_epsilon`, where the run reports one.
+            Also `pooled_NAME`, `client_NAME` and `simulated_epsilon`, where they apply.
     """
 
     samples: int
@@ -88,6 +91,7 @@ class PointTester:
         stop_at: float | None,
         on_point: Callable[[Point], None],
         main_metric: str | None,
+        held_out: Mapping[RoleId, Dataset],
     ) -> None:
         self.model: Scorable = model
         self.points: list[Point] = []
@@ -96,12 +100,14 @@ class PointTester:
         self._some = self._all
         if any(samples < len(data) for data in self._all.values()):
             self._some = {name: _draw_samples(data, samples) for name, data in self._all.items()}
+        self._held_out = held_out
+        self._warned: set[str] = set()
         self._main_metric = main_metric
         self._stop_at = stop_at
         self._on_point = on_point
         self._last_cost: Point | None = None
 
-    def add(self, models: list[HeldModel], cost: Point, *, is_last: bool) -> bool:
+    def add(self, models: Mapping[RoleId, HeldModel], cost: Point, *, is_last: bool) -> bool:
         """Add a point, unless these models have one already; return whether the run is over."""
         if cost is self._last_cost:
             if not is_last or self._some is self._all:
@@ -120,28 +126,41 @@ class PointTester:
             return False
         return point.has_reached(self._stop_at, choose_metric([*self.points[:1], point], self._main_metric))
 
-    def _test(self, models: list[HeldModel], cost: Point, test_sets: Mapping[str, Dataset]) -> Point:
-        own = [personal(held.params, held.memory) for held in models]
-        values = self._test_on_clients(own) if self.clients else self._test_on_sets(own, test_sets)
+    def _test(self, models: Mapping[RoleId, HeldModel], cost: Point, test_sets: Mapping[str, Dataset]) -> Point:
+        own = [personal(held.params, held.memory) for held in models.values()]
+        values = self._test_on_clients(own, self.clients) if self.clients else self._test_on_sets(own, test_sets)
+        by_node = {role.home: params for role, params in zip(models, own, strict=True)}
+        if self._held_out and (len(own) == 1 or all(client.home in by_node for client in self._held_out)):
+            used = [by_node.get(client.home, own[0]) for client in self._held_out]
+            values |= self._test_on_clients(used, self._held_out, "client_")
         found = {
             f"logged_{name}" if name in _COLUMNS else name: finite_or_none(value) for name, value in values.items()
         }
         if self._main_metric and not self.points and (name := MainMetric.parse(self._main_metric).name) not in found:
-            problem = f"the tests of this comparison do not measure {name!r}.{nearest(name, found)}"
-            raise ConfigError("main_metric", problem, hint=f"Add it to the model, or choose from: {', '.join(found)}")
+            problem = f"the tests of this comparison do not measure {name!r}"
+            raise ConfigError("main_metric", problem, hint=suggest_metric(name, found))
         accuracy, loss = found.pop("accuracy", None), found.pop("loss", None)
         return msgspec.structs.replace(cost, accuracy=accuracy, loss=loss, metrics=found | cost.metrics)
 
-    def _test_on_clients(self, models: Sequence[Tensors]) -> dict[str, float]:
-        scores = [self.model.evaluate(*pair) for pair in zip(models, self.clients.values(), strict=True)]
-        return dict.fromkeys(numbers(scores[0]), math.nan) | mean_metrics(scores) | pool_metrics(self.model, scores)[0]
+    def _test_on_clients(
+        self, models: Sequence[Tensors], held_out: Mapping[RoleId, Dataset], prefix: str = ""
+    ) -> dict[str, float]:
+        scores = [self.model.evaluate(*pair) for pair in zip(models, held_out.values(), strict=True)]
+        pooled, problems = pool_metrics(self.model, scores)
+        for name in sorted(problems.keys() - self._warned):
+            logger.warning("compare: there is no pooled_%s: %s", name, problems[name])
+        self._warned.update(problems)
+        means = dict.fromkeys(numbers(scores[0]), math.nan) | mean_metrics(scores)
+        return pooled | {prefix + name: mean for name, mean in means.items()}
 
     def _test_on_sets(self, models: Sequence[Tensors], test_sets: Mapping[str, Dataset]) -> dict[str, float]:
         values: dict[str, float] = {}
         for prefix, data in test_sets.items():
             scores = [numbers(self.model.evaluate(params, data)) for params in models]
             means = {name: fmean(score.get(name, math.nan) for score in scores) for name in scores[0]}
-            values = (values or means) | {f"{prefix}_{name}": mean for name, mean in means.items() if prefix}
+            values = values or dict(means)
+            if prefix:
+                add_prefixed(values, prefix, means)
         return values
 
 

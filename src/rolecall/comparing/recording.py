@@ -6,7 +6,7 @@ import logging
 import math
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from rolecall.app.spec import App, with_fields
@@ -33,7 +33,9 @@ class ComparedRecording:
 
     def __init__(self, parent: Path, name: str, app: App) -> None:
         self._app = with_fields(app, name=name)
-        stem = re.sub(r"[^\w.=-]+", "-", name, flags=re.ASCII).strip("-.")[:100] or "run"
+        stem = re.sub(r"[^\w.=-]+", "-", name, flags=re.ASCII).strip("-.") or "run"
+        if len(stem) > 100:  # the names of a sweep differ at their end
+            stem = f"{stem[:30]}-{stem[-69:]}"
         self._path = parent / f"{stem}-seed{app.seed}"
         self._trace = ExitStack()
         self.timeline: TraceBuffer | None = None
@@ -51,9 +53,9 @@ class ComparedRecording:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._trace.close()
-        if isinstance(error, Exception | KeyboardInterrupt):
-            self._recording.fail(failure_of(error))
-        self._recording.directory.close()
+        with closing(self._recording.directory):
+            if isinstance(error, Exception | KeyboardInterrupt):
+                self._recording.fail(failure_of(error))
 
     def record(self, record: Record) -> None:
         """Write one record of the application."""

@@ -17,7 +17,7 @@ from msgspec import json, structs
 from rolecall.comparing.plots import Spread, plot_curves, plot_summary
 from rolecall.comparing.points import Point, choose_metric
 from rolecall.comparing.runs import ComparedRun, align_seeds, read_json, read_runs
-from rolecall.comparing.tables import format_row, format_table
+from rolecall.comparing.tables import drop_repeated, format_row, format_table
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.file_formats import names_other_format
 from rolecall.core.files import write_whole
@@ -243,10 +243,8 @@ class Comparison:
 
     def _repr_html_(self) -> str:
         """Return the summary table and the curves, for notebooks."""
-        metrics = self.metrics
-        rows = [
-            {key: cell for part in format_row(row, metrics) for key, cell in part.items()} for row in self.summary()
-        ]
+        metrics = drop_repeated(summary := self.summary(), self.metrics)
+        rows = [{key: cell for part in format_row(row, metrics) for key, cell in part.items()} for row in summary]
         if not rows:
             return render_block(render_text("The comparison has no runs."))
         table = render_table(list(rows[0]), [list(row.values()) for row in rows])

@@ -12,6 +12,16 @@ _WIDTH: Final = 80
 _METRICS_SHOWN: Final = 8
 
 
+def drop_repeated(summary: Sequence[Mapping[str, Any]], metrics: Sequence[str]) -> list[str]:
+    """Return the metrics with one name for each of the first test set's, which has them with and without its prefix."""
+    for prefix in (name.removesuffix("loss") for name in metrics if name.endswith("_loss")):
+        twins = [name for name in metrics if prefix + name in metrics]
+        if twins and all(row[name] == row[prefix + name] for row in summary for name in twins):
+            repeated = {prefix + name if name == metrics[0] else name for name in twins}
+            return [name for name in metrics if name not in repeated]
+    return list(metrics)
+
+
 def format_row(row: Mapping[str, Any], metrics: Sequence[str]) -> list[dict[str, str]]:
     """Return the cells of a row of `Comparison.summary`, in parts: quality, costs, and costs to the target."""
 
@@ -50,8 +60,14 @@ def format_row(row: Mapping[str, Any], metrics: Sequence[str]) -> list[dict[str,
 
 def format_table(summary: Sequence[Mapping[str, Any]], metrics: Sequence[str]) -> str:
     """Return a block of text for each part of the rows; columns that exceed the width continue in another block."""
-    rows = [format_row(row, metrics) for row in summary]
+    shown = drop_repeated(summary, metrics)
+    rows = [format_row(row, shown) for row in summary]
     names = ["name", *(printable(row[0].pop("name")) for row in rows)]
+    texts: list[str] = []
+    if max(map(len, names)) > _WIDTH // 2:  # repeated in each block, they would leave no room for the columns
+        numbers = ["#", *map(str, range(1, len(names)))]
+        texts.append(aligned(list(zip(numbers, names, strict=True))))
+        names = numbers
     blocks: list[list[list[str]]] = []
     for part in zip(*rows, strict=True):
         for index, key in enumerate(part[0]):
@@ -59,7 +75,7 @@ def format_table(summary: Sequence[Mapping[str, Any]], metrics: Sequence[str]) -
             if not index or sum(max(map(len, each)) + 2 for each in (*blocks[-1], column)) - 2 > _WIDTH:
                 blocks.append([names])
             blocks[-1].append(column)
-    texts = [aligned(list(zip(*block, strict=True))) for block in blocks]
-    if len(metrics) > _METRICS_SHOWN:
+    texts += [aligned(list(zip(*block, strict=True))) for block in blocks]
+    if len(shown) > _METRICS_SHOWN:
         texts.append(f"summary() and saved files have all {len(metrics):,} metrics.")
     return "\n".join(texts).rstrip()

@@ -47,6 +47,14 @@ class FetchedOutcome(msgspec.Struct):
     accuracy: float | None = None
     digest: str | None = None
     error: str | None = None
+    main_metric: str | None = None
+    main_value: float | None = None
+
+    def describe(self) -> str:
+        """Return a line for each entry that has a value; older summaries have only an accuracy."""
+        score = (self.main_metric, self.main_value) if self.main_metric else ("accuracy", self.accuracy)
+        rows = ("status", self.status), ("rounds", self.rounds), score, ("digest", self.digest), ("error", self.error)
+        return "".join(f"{key}: {value}\n" for key, value in rows if value is not None)
 
     @classmethod
     def read(cls, directory: Path) -> FetchedOutcome:

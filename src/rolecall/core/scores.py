@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, nearest
 
-SCORED_METRICS: Final = (
-    "personal_accuracy", "accuracy", "client_accuracy", "pooled_accuracy",
-    "personal_loss", "loss", "client_loss", "pooled_loss",
-)  # fmt: skip
+SCORED_METRICS: Final = ("personal_accuracy", "accuracy", "client_accuracy", "personal_loss", "loss", "client_loss")
 """Unless the user names a main metric, it is the first of these that is logged.
 
 `personal_accuracy` and `personal_loss` repeat the clients' scores where their own models are the purpose, and a server
@@ -27,7 +24,31 @@ MEASURES: Final = ("accuracy", "loss")
 UNRANKED: Final = len(SCORED_METRICS) + 2 * len(MEASURES)
 
 RUN_MODEL: Final = "is_run_model"
-"""Logged as True with the scores of a role whose model is the run's, where other roles of its name have scores too."""
+"""Logged as True with the scores of a role whose model is the run's, where other roles of its name have scores too.
+
+Logged as False with scores that do not rank the run's rounds, and are therefore never the default main metric.
+"""
+
+
+def is_negated(name: str) -> bool:
+    """Return whether a name such as `neg_log_loss` may have the opposite direction of its ending."""
+    return not {"neg", "negative", "negated", "minus"}.isdisjoint(name.lower().split("_"))
+
+
+def add_prefixed(values: dict[str, float], prefix: str, scores: Mapping[str, float]) -> None:
+    """Add the scores on a test set as `PREFIX_NAME`; raise `ConfigError` if such a name is taken."""
+    named = {f"{prefix}_{name}": value for name, value in scores.items()}
+    if taken := named.keys() & values.keys():
+        raise ConfigError("test", f"two metrics are named {min(taken)!r}", hint=f"Rename the set {prefix!r}")
+    values |= named
+
+
+def suggest_metric(name: str, known: Collection[str]) -> str:
+    """Return advice for a main metric that is not among the `known` ones."""
+    advice = nearest(name, known)
+    if name.startswith("pooled_") and not any(each.startswith("pooled_") for each in known):
+        advice = " Pooling needs a TorchModel with torchmetrics, and a server whose clients have held-out data."
+    return f"{advice} The metrics are {', '.join(sorted(known))}".lstrip()
 
 
 def group_of(role: str, values: Mapping[str, object]) -> str:
@@ -49,7 +70,7 @@ class MainMetric(NamedTuple):
         mode, _, name = (text := text.strip()).partition(" ")
         if mode in ("min", "max"):
             return cls(name.strip(), mode == "min")
-        if not text.endswith(MEASURES):
+        if not text.endswith(MEASURES) or is_negated(text):
             problem = f"it is not known whether {text!r} should rise or fall"
             raise ConfigError(where, problem, hint=f"Write 'max {text}' or 'min {text}'")
         return cls(text, text.endswith("loss"))
@@ -62,14 +83,15 @@ class MainMetric(NamedTuple):
         return f"{'min' if self.should_fall else 'max'} {self.name}"
 
 
-def rank_metric(name: str, named: str | None = None) -> int:
+def rank_metric(name: str, named: str | None = None, *, is_secondary: bool = False) -> int:
     """Return a metric's place in the order of preference; the main metric has the lowest of those that are logged.
 
     The one that the user has `named` is followed by `SCORED_METRICS`, other tests, training, and the `UNRANKED` rest.
+    A metric `is_secondary`, and counts among the other tests, if it is logged with `RUN_MODEL` as False.
     """
     if name == named:
         return -1
-    if name in SCORED_METRICS:
+    if name in SCORED_METRICS and not is_secondary:
         return SCORED_METRICS.index(name)
     if (measure := name.rpartition("_")[2]) not in MEASURES:
         return UNRANKED

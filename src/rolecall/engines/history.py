@@ -13,13 +13,14 @@ import msgspec
 
 from rolecall.app import importing
 from rolecall.app.main_metric import find_metric_name, read_main_metric
+from rolecall.app.resolution import Deployment
 from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import App, ElementSpec
 from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import RoleId, matches
-from rolecall.core.records import Metric, RoleFailure
-from rolecall.core.scores import group_of
+from rolecall.core.records import Metric, Record, RoleFailure
+from rolecall.core.scores import SCORED_METRICS, group_of, suggest_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
 from rolecall.engines.node.models import own_model
@@ -257,12 +258,39 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
     )
 
 
+class MissingMetricWatch:
+    """Warns during a run if the first test of the role `App.model`, or else of any role, lacks the main metric."""
+
+    def __init__(self, name: str, deployed: Deployment) -> None:
+        self._name, self._holder = name, deployed.app.model
+        role = deployed.find(self._holder) if self._holder else None
+        # The clients' scores may arrive several rounds after those of the server.
+        awaits_clients = name.startswith(("client_", "pooled_")) and role and hasattr(role.role_class, "testers")
+        self._scores = [each for each in SCORED_METRICS if not awaits_clients or each.startswith("client_")]
+        self._logged: set[str] = set()
+        self._first_tests: dict[RoleId, object] = {}
+        self._is_done = False
+
+    def __call__(self, record: Record) -> None:
+        if self._is_done or not isinstance(record, Metric) or self._holder not in (None, record.role):
+            return
+        self._logged.update(record.values)
+        self._is_done = self._name in self._logged
+        if self._is_done or record.values.keys().isdisjoint(self._scores):
+            return
+        # A test has several records, so it is known to be complete only when the next one begins.
+        if self._first_tests.setdefault(record.role, round := record.values.get("round")) != round:
+            self._is_done = True
+            text = "main_metric: the first test did not log %r for the run's model, so there may be no best model. %s."
+            logger.warning(text, self._name, suggest_metric(self._name, self._logged))
+
+
 def _warn_of_unused(name: str, metrics: Sequence[Metric], *, has_model: bool) -> None:
     """Say why the main metric has not chosen a best model."""
     logged = sorted({key for metric in metrics for key, value in metric.values.items() if not isinstance(value, str)})
     if name not in logged:
-        text = "main_metric: %r was never logged, so there is no best model.%s The numeric metrics are %s."
-        logger.warning(text, name, nearest(name, logged), ", ".join(logged))
+        text = "main_metric: %r was never logged, so there is no best model. %s."
+        logger.warning(text, name, suggest_metric(name, logged))
     elif has_model:
         text = "main_metric: there is no best model. The role that holds the model must log a finite %r with `round`."
         logger.warning(text, name)

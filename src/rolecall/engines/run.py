@@ -22,6 +22,7 @@ from rolecall.app.changing import with_policy
 from rolecall.app.expansion import expand
 from rolecall.app.files import load, written
 from rolecall.app.importing import modules, require_guarded, require_no_import, script, script_line
+from rolecall.app.main_metric import read_main_metric
 from rolecall.app.name_patterns import list_templates
 from rolecall.app.population import fold_population
 from rolecall.app.resolution import Deployment, deployment
@@ -37,6 +38,7 @@ from rolecall.engines.conductor.admission import admit_saved
 from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failed_save, leaving, left_by
 from rolecall.engines.handle import IN_CONDUCTOR_POD
 from rolecall.engines.history import History as History
+from rolecall.engines.history import MissingMetricWatch
 from rolecall.engines.history import history_of as history_of
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, find_checkpoint, seed_of, to_resume
@@ -329,6 +331,8 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         return made
 
     state.observers.insert(0, collect)
+    if (named := read_main_metric(state.app)) is not None:
+        state.observers.append(MissingMetricWatch(named.name, state.deployed))
     try:
         found = importlib.import_module(f"rolecall.engines.launchers.{_MODULES.get(engine, engine)}")
         engine_class = getattr(found, ENGINES.get(engine, "MixedEngine"))

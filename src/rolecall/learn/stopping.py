@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from numbers import Integral, Real
@@ -11,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from rolecall.core.errors import ConfigError
-from rolecall.core.scores import MEASURES, MainMetric, scored_metric
+from rolecall.core.scores import MEASURES, MainMetric, is_negated, scored_metric
 
 __all__ = ("EarlyStopping", "StoppingState")
 
@@ -72,6 +73,8 @@ class EarlyStopping:
         elif self.mode is None and not self.metric.endswith(MEASURES):
             problem = f"it is not known whether {self.metric!r} should rise or fall"
             raise ConfigError(where, problem, hint="Give mode='max' or mode='min'")
+        elif self.mode is None and is_negated(self.metric):
+            warnings.warn(f"early_stopping: assuming {self.criterion!r}. Give mode='max' or mode='min'.", stacklevel=3)
 
     @property
     def criterion(self) -> str:
@@ -82,7 +85,7 @@ class EarlyStopping:
     def _monitored(self) -> MainMetric | None:
         if self.metric is None:
             return None
-        return MainMetric.parse(self.metric) if self.mode is None else MainMetric(self.metric, self.mode == "min")
+        return MainMetric(self.metric, self.metric.endswith("loss") if self.mode is None else self.mode == "min")
 
     def score(self, values: Mapping[str, float]) -> tuple[str, float] | None:
         """Return the monitored metric of a round and its score, where higher is better; None without a finite value."""
@@ -116,8 +119,8 @@ class EarlyStopping:
             hint = f"Give test data, let the clients hold data out, or set metric= to one that is logged: {logged}"
         elif self.metric in values:
             problem = f"the metric {self.metric!r} is {values[self.metric]} in round {round}, its first test"
-            hint = f"Set metric= to one that has a value: {logged}"
+            hint = f"Set main_metric, or the metric of EarlyStopping, to one that has a value: {logged}"
         else:
             problem = f"the metric {self.metric!r} was not logged in round {round}, its first test"
-            hint = f"Set metric= to one that is logged: {logged}"
+            hint = f"Set main_metric, or the metric of EarlyStopping, to one that is logged: {logged}"
         return ConfigError("early_stopping", problem, hint=hint)

@@ -9,6 +9,7 @@ which is NaN if any of them is. A role that marks its scores as those of the run
 from __future__ import annotations
 
 import math
+import textwrap
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING, BinaryIO, TypeGuard
 from rolecall.core.ids import RoleId
 from rolecall.core.imports import require_package
 from rolecall.core.records import Metric, Record
-from rolecall.core.scores import SCORED_METRICS, UNRANKED, group_of, rank_metric
+from rolecall.core.scores import RUN_MODEL, SCORED_METRICS, UNRANKED, group_of, rank_metric
 from rolecall.observe.events import printable
 
 if TYPE_CHECKING:
@@ -81,6 +82,7 @@ class Series:
     def __init__(self, metrics: Iterable[Metric] = (), named: str | None = None) -> None:
         self.named: str | None = named
         self._tracks: dict[tuple[str, str], _Track] = {}
+        self._secondary: dict[str, _Track] = {}
         for metric in metrics:
             self.add(metric)
 
@@ -94,6 +96,8 @@ class Series:
         for name, value in record.values.items():
             if name not in CLOCKS and _is_number(value):
                 track = self._tracks.setdefault((kind, name), _Track(clock))
+                if record.values.get(RUN_MODEL) is False:
+                    self._secondary[name] = track
                 if track.clock == clock:
                     track.add(record.role, x, float(value))
         key = self._primary_key()
@@ -165,16 +169,16 @@ class Series:
 
     def tested(self, measure: str) -> float | None:
         """Return the latest accuracy or loss on the test data, or else on the held-out data of clients."""
+        if measure in self._secondary:
+            return self._secondary[measure].points()[-1][1]
         names = self.names()
-        return next(
-            (self.last(name) for name in (measure, f"client_{measure}", f"pooled_{measure}") if name in names), None
-        )
+        return next((self.last(name) for name in (measure, f"client_{measure}") if name in names), None)
 
     def _primary_key(self) -> tuple[str, str] | None:
         return min((key for key, track in self._tracks.items() if track.has_number), key=self._place, default=None)
 
     def _place(self, key: tuple[str, str]) -> tuple[int, int]:
-        rank = rank_metric(key[1], self.named)
+        rank = rank_metric(key[1], self.named, is_secondary=self._secondary.get(key[1]) is self._tracks[key])
         return rank, 0 if rank == UNRANKED or "/" in key[0] else len(self._tracks[key].roles)
 
 
@@ -383,7 +387,7 @@ def plot_series(series: Series, *, title: str, needed_for: str = "a plot") -> Fi
     panels[-1].set_xlabel("seconds" if series.clock == "time_s" else series.clock)
     if all(x.is_integer() for points in curves.values() for x, _ in points):
         use_whole_ticks(panels[-1])
-    panels[0].set_title(title, loc="left", parse_math=False)
+    panels[0].set_title(textwrap.fill(title, 50), loc="left", parse_math=False)
     return figure
 
 

@@ -140,7 +140,12 @@ class Architecture:
         build = Build(self, model, data, given)
         app = self.assemble(build)
         if (main_metric := build.get("main_metric")) is not None:
-            app = with_fields(app, main_metric=str(MainMetric.parse(main_metric)))
+            metric, kind = MainMetric.parse(main_metric), type(build.model)
+            cannot_pool = hasattr(kind, "evaluate") and is_packaged(kind) and not hasattr(kind, "compute_pooled")
+            if cannot_pool and metric.name.startswith("pooled_"):
+                hint = "Name the metric with the prefix client_ or, with test=, without a prefix"
+                raise ConfigError("main_metric", f"{kind.__name__} cannot pool metrics", hint=hint)
+            app = with_fields(app, main_metric=str(metric))
         build.require_all_used()
         if build.sites is not None and build.sites.pattern not in app.nodes:
             raise ConfigError("clients", f"{self.name} names its nodes itself", hint="Give their number")

@@ -13,6 +13,7 @@ from rolecall.architectures.base.rounds.coordinators import Coordinator
 from rolecall.architectures.base.training.local import train_locally
 from rolecall.architectures.base.training.trainers import Trainer
 from rolecall.core.records import Loggable
+from rolecall.core.scores import RUN_MODEL
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, PlanStep, Score, Trained
 from rolecall.learn.metrics import numbers
@@ -67,7 +68,8 @@ class PersonalTrainer(Trainer):
             named = {f"{name}_": data for name, data in getattr(self.test_data, "test_sets", {}).items()}
             for prefix, data in {"": self.test_data, **named}.items():
                 score = await self.compute(self.model.evaluate, self.personal(params), data, cost=len(data) / 3)
-                self.log(**{prefix + name: value for name, value in numbers(score).items()}, round=round)
+                values = {prefix + name: value for name, value in numbers(score).items()}
+                self.log(**values, round=round, **{RUN_MODEL: False})
         return await super().evaluate(params, round)
 
 
