@@ -153,7 +153,7 @@ def test_a_run_stops_at_the_target_and_small_tests_cover_sorted_test_data():
         (["fedavg"], {"seconds": 0}, "the budget is 0"),
         (["fedavg"], {"target": 90}, "the target is 90"),
         (["fedavg"], {"vary": {"lr": [0.1, -1]}}, "lr is -1"),
-        (["fedavg"], {"data": load("digits")}, "no test data"),
+        ({"a": fedavg.app, "b": partial(fedavg.app, test="digits")}, {"data": load("digits")}, "no test data"),
         (["fedavg", fedavg], {}, "two contenders are called 'fedavg'"),
         ([fedavg.app(MLP, "digits")], {}, "found App, expected a builder"),
     ],
