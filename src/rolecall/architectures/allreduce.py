@@ -35,6 +35,7 @@ from rolecall.architectures.base.host import may_return, merging, tolerates_loss
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica, wait_for_majority
 from rolecall.architectures.base.peers.matchmaking import PATIENCE, choose_cut_off
 from rolecall.architectures.base.tolerance import Tolerant, overrides
+from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.core.errors import summary_of
 from rolecall.core.groups import Late
 from rolecall.core.options import Configurable, with_default
@@ -168,6 +169,9 @@ class AllReduceWorker(RejoiningReplica):
     _partners: Collection[rc.RoleId] | None = None  # empty between `abort_step` and `join_formation`
     _attempt: anyio.CancelScope | None = None
     _gradient_round: int | None = None
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [GRADIENTS]
 
     @rc.task
     async def step(self, round: int) -> None:

@@ -31,6 +31,7 @@ from rolecall.architectures.base.families.peers import connect_peers, fill_defau
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology, name_members
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
+from rolecall.architectures.base.training.model_needs import ModelNeed
 from rolecall.architectures.base.training.testers import Tester
 from rolecall.architectures.dpsgd import MIXING, AdaptThenCombine, assemble_mixing, mixing_elements
 from rolecall.core.errors import ConfigError
@@ -83,6 +84,9 @@ class AuxiliaryVariable(MixingWorker):
     on_failure = "fail"
     data: Dataset = rc.element(optional=True)
     transform_stages = ("on_server", "on_result")
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return []
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
         return params

@@ -13,6 +13,7 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, has_personal_layers
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
+from rolecall.architectures.base.training.model_needs import CORRECTIONS, ModelNeed
 from rolecall.architectures.fedavg import FEDAVG
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
@@ -26,6 +27,9 @@ class DittoTrainer(PersonalTrainer):
 
     lam: float = rc.option(0.1, "the weight of the term that pulls a personal model toward the global one", minimum=0)
     personal_epochs: int = rc.option(1, "the epochs of a personal model in each round", minimum=1)
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [CORRECTIONS._replace(hint="Give lam=0, or use fedavg")] if self.lam else super()._list_model_needs()
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         update = await super().fitted(params, step, seed)

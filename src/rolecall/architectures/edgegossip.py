@@ -26,11 +26,12 @@ import numpy.typing as npt
 import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.training.model_needs import STEPS, ModelNeed
 from rolecall.architectures.gossip import GOSSIP, GossipNode, GossipState
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, Scorable
-from rolecall.learn.data.dataset import class_labels
+from rolecall.learn.data.dataset import class_labels, is_regression
 from rolecall.learn.data.views import part_of
 from rolecall.learn.model import computation, resolve_batch_size
 
@@ -67,6 +68,9 @@ class EdgeGossipNode(GossipNode, takes="rounds batch_size lr test_every budget_s
         "they end early, and the others drift toward their own data",
         minimum=0,
     )
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [STEPS._replace(hint="Use gossip with epochs=1")]
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
         batch_size = resolve_batch_size(self.data, self.batch_size)
@@ -116,7 +120,7 @@ class EdgeGossipNode(GossipNode, takes="rounds batch_size lr test_every budget_s
 def _number_labels(data: Dataset) -> Indices:
     """Return a number for the label of each sample, or zeros for data without classes."""
     with suppress(CallerError):  # the labels are not one array, as for language models
-        if (labels := class_labels(data.y)) is not None:
+        if not is_regression(data) and (labels := class_labels(data.y)) is not None:
             return np.unique(labels, return_inverse=True)[1]
     return np.zeros(len(data), np.int64)
 

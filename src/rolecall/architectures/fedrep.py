@@ -17,6 +17,7 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, has_personal_layers, model_element
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
+from rolecall.architectures.base.training.model_needs import OBJECTIVES, ModelNeed
 from rolecall.architectures.fedavg import FEDAVG, assemble_variant
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
@@ -46,6 +47,9 @@ class FedRepTrainer(PersonalTrainer):
     tests_on_client: ClassVar[bool] = True
 
     head_epochs: int = rc.option(5, "the epochs of the head in each round, before the body is trained", minimum=1)
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [OBJECTIVES._replace(problem="is not a torch model, so it has no head to keep personal")]
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         if not has_personal_layers(self.model):

@@ -16,6 +16,7 @@ import rolecall as rc
 from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base import Coordinator, Trainer
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.training.model_needs import CORRECTIONS, ModelNeed
 from rolecall.core.errors import WrongType
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ResumableModel, Update
@@ -40,6 +41,9 @@ class ControlledTrainer(Trainer):
     """Adds a correction to its gradients; the `extra` of its update is the mean of the uncorrected gradients."""
 
     model: ResumableModel = rc.element()  # pyright: ignore[reportIncompatibleVariableOverride] - nobody sets it
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [CORRECTIONS]
 
     @rc.task
     async def train_controlled(self, params: Tensors, round: int, control: Tensors) -> Update:

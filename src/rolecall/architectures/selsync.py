@@ -30,6 +30,7 @@ from rolecall.architectures.base.families.groups import GROUPS, NO_COMMON_MODEL,
 from rolecall.architectures.base.families.peers import TrainingSettings, prepare_peers
 from rolecall.architectures.base.host import derive_data_seed, merging
 from rolecall.architectures.base.peers.replicas import PeerState
+from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
@@ -98,6 +99,9 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         self._wants_average = False
         self._averages = 0
         self._chunk: tuple[int, Dataset] | None = None
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [GRADIENTS]
 
     def snapshot(self) -> Any:
         return super().snapshot(), self._averages

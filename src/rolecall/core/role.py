@@ -104,6 +104,9 @@ class Role(Configurable, metaclass=ABCMeta):
         """A logger that carries the role's name."""
         return self._host.logger
 
+    def _check_elements(self) -> None:
+        """Raise if the loaded elements do not suit the options. Unlike `setup`, an override lets a role be dormant."""
+
     async def setup(self) -> None:
         """Initialize the role before it handles any message. An exception fails the role."""
 

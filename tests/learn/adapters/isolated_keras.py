@@ -13,7 +13,7 @@ from keras import layers
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import allreduce, dpsgd, fedavg, fedprox, hermes, scaffold
+from rolecall.architectures import allreduce, ditto, dpsgd, fedavg, fedprox, hermes, scaffold, selsync
 from rolecall.learn import KerasModel
 from rolecall.learn.pytorch.notices import forget_warnings
 from tests.learn.adapters.common import (
@@ -153,9 +153,9 @@ def test_refusals():
         fedavg.app(model, TARGETS)
     with pytest.raises(rc.errors.ConfigError, match="not a torch model"):
         fedavg.app(make_regression(), TARGETS, objective=learn.ProximalTerm(0.1))
-    for builder in fedprox, scaffold, allreduce:
+    for builder in fedprox, scaffold, allreduce, selsync, ditto:
         with pytest.raises(rc.errors.ConfigError, match="train_step"):
-            builder.app(partial(make_regression, kind=OwnStep), TARGETS)
+            run(builder, partial(make_regression, kind=OwnStep), TARGETS)
 
 
 def test_manual():

@@ -141,6 +141,7 @@ class RunState:
         """The roles that are being restarted, and whether the run has to wait for each."""
         self.any_returned = anyio.Event()
         self.failure: Exception | None = None
+        self._last_failure = ""
         self._tolerated: Exception | None = None
         self.routines, self._returned = 0, 0
         """The start calls and main routines that are at work, and how many have returned."""
@@ -336,7 +337,10 @@ class RunState:
         """End the run because a routine of a role has failed, unless the application goes on without the role."""
         failure = failure_of(role, phase, error)
         if self.tolerates(role, policy):
-            self.log("error", role, describe_failure(phase, error))
+            text = describe_failure(phase, error)
+            is_repeated = text == self._last_failure  # peers often fail alike, and one traceback is enough
+            self._last_failure = text
+            self.log("error", role, text.partition("\n")[0] if is_repeated else text)
             self.record_failure(role, node, "error", "resign", errors.summary_of(error))
             self.tolerate(failure)
         else:

@@ -64,6 +64,7 @@ class ArrayDataset:
         """For tables, the numbers of the names under "feature" and "class"; a resumed run must keep them.
 
         "mapped" lists those of the two that a function has changed since, and "unusual" is as in `DataLayout`.
+        The key "regression" is present if the targets were declared not to be classes.
         """
         self.users = None if users is None else _read_only(users)
         if self.x.ndim == 0 or self.y.ndim == 0 or len(self.x) != len(self.y):
@@ -126,6 +127,11 @@ def as_numbers(values: npt.ArrayLike, what: str) -> Array:
     if array.dtype.kind in "mM":
         cure = "Count them from a common start: `(y - start) / np.timedelta64(1, 'D')`"
     raise CallerError(f"{what} are {found}, and a torch module needs numbers. {cure}.")
+
+
+def is_regression(data: object) -> bool:
+    """Return whether a table was read with `regression=True`, and its targets have not been mapped to classes."""
+    return isinstance(data, ArrayDataset) and "regression" in data.legend and data.y.dtype.kind == "f"
 
 
 def class_labels(y: npt.ArrayLike) -> Array | None:

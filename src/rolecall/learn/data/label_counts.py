@@ -9,7 +9,7 @@ import numpy as np
 
 from rolecall.core.records import sound_text
 from rolecall.core.tensor_buffers import Array
-from rolecall.learn.data.dataset import class_labels
+from rolecall.learn.data.dataset import class_labels, is_regression
 from rolecall.learn.data.items import ItemDataset
 
 MAX_LABELS: Final = 100
@@ -26,7 +26,7 @@ def count_labels(data: object) -> dict[str, int]:
     """
     try:
         stored = _find_stored_labels(data)
-        labels = None if stored is None else class_labels(stored)
+        labels = None if stored is None or is_regression(data) else class_labels(stored)
     except (TypeError, ValueError, IndexError, RuntimeError):  # `targets` of a user's data set can be anything
         return {}
     if labels is None or stored is None:

@@ -16,7 +16,7 @@ import numpy as np
 
 from rolecall.core.elements import copies_only
 from rolecall.core.errors import ConfigError, DataError, nearest
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, is_regression
 from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
 from rolecall.learn.data.partitioning import Partition, feature_noise, own_partition, unsorted_parts
 from rolecall.learn.data.sources import (
@@ -180,7 +180,7 @@ def _partitioned(data: ref[Any], given: Any, parts: int, seed: int) -> Sequence[
     if callable(scheme):
         return own_partition(scheme, whole, parts, seed)
     if isinstance(whole, ArrayDataset):
-        return unsorted_parts(scheme, whole.y, parts, seed, partial(_find_column, whole))
+        return unsorted_parts(scheme, whole.y, parts, seed, partial(_find_column, whole), is_regression(whole))
     return unsorted_parts(scheme, whole.partition_labels, parts, seed, whole.named)
 
 

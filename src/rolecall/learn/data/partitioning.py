@@ -47,7 +47,9 @@ def partition(scheme: str, labels: npt.ArrayLike, parts: int, seed: int = 0, *, 
     return [np.sort(part) for part in unsorted_parts(scheme, labels, parts, seed, users)]
 
 
-def unsorted_parts(scheme: str, labels: npt.ArrayLike, parts: int, seed: int, users: Users) -> Sequence[Indices]:
+def unsorted_parts(
+    scheme: str, labels: npt.ArrayLike, parts: int, seed: int, users: Users, is_regression: bool = False
+) -> Sequence[Indices]:
     """Return the parts of `partition` unsorted, so that a client that never trains costs no sorting."""
     where = f"partition {scheme!r}"
     name, arguments = _parsed(where, scheme)
@@ -56,6 +58,8 @@ def unsorted_parts(scheme: str, labels: npt.ArrayLike, parts: int, seed: int, us
     key, equals, column = map(str.strip, (arguments or [""])[-1].partition("="))
     if equals and key == "label":
         labels, arguments = _read_label_column(where, name, column, labels, users), arguments[:-1]
+    elif is_regression and name in _BY_LABEL:
+        raise ConfigError(where, "it needs class labels, but the table is a regression", hint=_WITHOUT_CLASSES)
     if name == "users":
         return _by_user(where, arguments, len(labels), parts, rng, users)  # type: ignore[arg-type]
     return _SCHEMES[name](where, arguments, labels, parts, rng)
@@ -96,7 +100,7 @@ def feature_noise(data: Dataset, scheme: Partition, index: int, of: int, seed: i
 
 
 def _read_label_column(where: str, scheme: str, column: str, table: Any, users: Users) -> Any:
-    if scheme not in ("dirichlet", "dirichlet-equal", "shards"):
+    if scheme not in _BY_LABEL:
         raise ConfigError(where, "it does not use labels", hint="Give label= to dirichlet, dirichlet-equal or shards")
     if callable(users):
         found = users(column)
@@ -105,7 +109,13 @@ def _read_label_column(where: str, scheme: str, column: str, table: Any, users: 
     if found is None:
         hint = "Name a column, a key of its items or a feature of a table; omit label= to use the dataset's own labels"
         raise ConfigError(where, f"the dataset has no column {column!r}", hint=hint)
-    return found
+    values = to_numpy(found)
+    if values.dtype.kind == "f" and values.size == len(values) and class_labels(values) is None:
+        groups, values = np.unique(values.ravel(), return_inverse=True)  # such as standardized categories
+        if len(groups) > _MAX_GROUPS:
+            problem = f"the column {column!r} has more than {_MAX_GROUPS} distinct values, and not only whole numbers"
+            raise ConfigError(where, problem, hint="Round it, or choose a column of categories")
+    return values
 
 
 def _require_enough(where: str, samples: int, parts: int) -> None:
@@ -266,6 +276,9 @@ _SCHEMES: Final[Mapping[str, _Scheme]] = {
     "sizes": _sizes,
     "noise": _noise,
 }
+_BY_LABEL: Final = ("dirichlet", "dirichlet-equal", "shards")
+_WITHOUT_CLASSES: Final = "Use 'iid' or 'quantity(0.5)' for other targets, or name a column: 'shards(2, label=topic)'"
+_MAX_GROUPS: Final = 100
 _EXAMPLES: Final = {
     "iid": "iid",
     "dirichlet": "dirichlet(0.5)",
@@ -317,6 +330,6 @@ def _classes(where: str, labels: Any) -> npt.NDArray[Any]:
         raise ConfigError(
             where,
             f"it needs one class label for each sample, found {given.dtype} {list(given.shape)}",
-            hint="Use 'iid' or 'quantity(0.5)' for other targets, or name a column: 'shards(2, label=topic)'",
+            hint=_WITHOUT_CLASSES,
         )
     return found

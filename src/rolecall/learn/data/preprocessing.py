@@ -143,6 +143,8 @@ def _encode_files(fitted: Preprocessing, place: Path, options: Mapping[str, Any]
         problem = f"this private site has fewer than {MIN_COUNT} usable rows, which an update would reveal"
         raise disclose(DataError("SiteTable", problem, "Add rows, or run without this site"))
     named = {"feature": fitted.features, "class": fitted.classes}
+    if not fitted.classes:
+        named["regression"] = []
     if unusual and not get_site_policy().requires_protection:
         named["unusual"] = unusual
     data.legend = {kind: {name: at for at, name in enumerate(names)} for kind, names in named.items()}

@@ -28,6 +28,7 @@ class TableOptions:
     header: bool | None
     columns: tuple[str, ...] | None = None
     caller: str = "read_tables"
+    regression: bool = False
 
     def __post_init__(self) -> None:
         is_number = isinstance(self.missing, int | float) and not isinstance(self.missing, bool)
@@ -40,6 +41,8 @@ class TableOptions:
         self._require("encoding", self.encoding is None or _is_encoding(self.encoding), "a name such as 'cp1252'")
         self._require("header", self.header is None or isinstance(self.header, bool), "True or False")
         self._require("columns", not (self.columns and self.header), "it only without header=True")
+        self._require("regression", self.regression in (True, False), "True or False")
+        self._require("classes", not (self.classes and self.regression), "it only without regression=True")
         self._require("client", self.client != self.label, "another column than the label")
         for name in "features", "classes", "columns":
             given = getattr(self, name)

@@ -146,7 +146,7 @@ class _Rows:
         classes = self._options.classes or ()
         found = _Names(self.table, column, *parse_names(self.table, column))
         unclear = next((name for name in found.names if name.lower() == "none"), None)
-        if unclear is not None and not classes and self.is_text.any():
+        if unclear is not None and not classes and not self._options.regression and self.is_text.any():
             hint = "List all classes in classes=; without it there, missing='drop' skips these rows"
             raise found.error(unclear, "could be a class or a missing value", hint)
         is_missing = np.array([bool(MISSING.match(name)) and name not in classes for name in found.names])
@@ -174,9 +174,9 @@ def read_sites(paths: Sequence[Path], test: Path | None, options: TableOptions) 
     for name in options.ignore:
         if not any(rows.table.find(name) for rows in every):
             files[0].table.require(name)  # a misspelt name would leave its column among the features
-    classes = options.classes or _find_classes(files)
-    labels = [_number_labels(rows, classes) for rows in every]
-    is_whole = all((y == y.round()).all() and np.abs(y).max() < 2**53 for y in labels)
+    classes = None if options.regression else options.classes or _find_classes(files)
+    labels = [_number_labels(rows, classes, options.regression) for rows in every]
+    is_whole = not options.regression and all((y == y.round()).all() and np.abs(y).max() < 2**53 for y in labels)
     labels = [y.astype(np.int64 if is_whole else np.float32) for y in labels]
     if options.features is None:
         warn_of_identifiers(files[0].features, [rows.x for rows in files], options.ignore)
@@ -191,6 +191,8 @@ def read_sites(paths: Sequence[Path], test: Path | None, options: TableOptions) 
     sites = _split_by_client(files, data) if options.client else {each.name: each for each in data}
     named = {"feature": files[0].features, "class": classes or ()}
     legend = {kind: {str(name): at for at, name in enumerate(names)} for kind, names in named.items()}
+    if options.regression:
+        legend["regression"] = {}
     for each in filter(None, (*sites.values(), tested)):
         each.legend = legend
     return SiteDatasets(sites, tested, tuple(files[0].features), classes)
@@ -231,13 +233,14 @@ def _collect_names(columns: Iterable[tuple[_Rows, _Names]]) -> list[str]:
     return list(found.values())
 
 
-def _number_labels(rows: _Rows, classes: tuple[Any, ...] | None) -> npt.NDArray[Any]:
+def _number_labels(rows: _Rows, classes: tuple[Any, ...] | None, regression: bool) -> npt.NDArray[Any]:
     """Return the label of each kept row: the position of its class, or without classes its own number."""
     labels = rows.labels
     if classes is None:
         if (is_text := rows.is_text & rows.kept).any():
             name = labels.names[labels.codes[is_text.argmax()]]
-            raise labels.error(name, "is not a number, but the labels of the clients are", "Correct it")
+            reason = "regression=True" if regression else "the labels of the clients are"
+            raise labels.error(name, f"is not a number, but {reason}", "Correct it")
         return rows.numbers[rows.kept]
     positions = {name: at for at, name in enumerate(classes)}
     texts = {str(name): at for name, at in positions.items()}

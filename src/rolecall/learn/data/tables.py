@@ -87,6 +87,11 @@ class Tables(Sequence[ArrayDataset]):
         return f"Tables({len(self):,} clients, {sum(map(len, self)):,} rows of {len(self.features):,} features)"
 
 
+def pool_single_table(data: Any, clients: object) -> Any:
+    """Return the only table of `data` as a dataset to partition, if there are several clients; else `data`."""
+    return data.pool() if isinstance(data, Tables) and len(data) == 1 and clients not in (None, 1) else data
+
+
 def read_tables(
     files: Files,
     label: str | int,
@@ -102,6 +107,7 @@ def read_tables(
     encoding: str | None = None,
     header: bool | None = None,
     columns: Sequence[str] | None = None,
+    regression: bool = False,
 ) -> Tables:
     """Read CSV or Parquet files into a dataset for each client, with float32 features.
 
@@ -123,6 +129,7 @@ def read_tables(
         header: False for CSV files without one; columns are then given by position, from 0, or from -1 for the last.
             True if the header consists of numbers and would be taken for data.
         columns: the names of all columns of the CSV files that have no header, in order.
+        regression: the label is a float32 target, and never a class, even if all its values are whole numbers.
 
     Raises:
         DataError: a file is missing or malformed, or a value is missing or not a number. It names the file and line.
@@ -141,6 +148,7 @@ def read_tables(
         encoding=encoding,
         header=header,
         columns=None if columns is None else tuple(map(str, as_tuple(columns))),
+        regression=regression,
     )
     from rolecall.learn.data.table_sites import read_sites  # which imports pyarrow
 

@@ -267,6 +267,7 @@ class RoleInstance(ElementOwner):
             await restore_elements(self, self.hosting.elements, contents, {})
         if (policy := get_site_policy()).requires_protection and self.id != RoleId.of(self.node.name, NATIVE):
             policy.check_role(self.role, self.id)
+        self.role._check_elements()
         self._activation = None
 
     async def activate(self) -> None:

@@ -16,6 +16,7 @@ from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.peers.replicas import PeerState, Replica
+from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.architectures.base.transforming import Transforming, TransformState, has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
@@ -41,6 +42,9 @@ class SharedStepPeer(CatchUpPeer):
     state = rc.State(SharedStepState)
     shares_optimizer = True
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client", "on_result")
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [GRADIENTS]
 
     @abstractmethod
     async def contribute(self, params: Tensors, round: int) -> tuple[Tensors, float]:

@@ -39,6 +39,7 @@ from rolecall.learn.adapters.keras_model import KerasModel, is_keras_model
 from rolecall.learn.data.classes import align_data, name_test_sets, read_site
 from rolecall.learn.data.items import dataset_of, loader_batch_size
 from rolecall.learn.data.site_tables import parse_fitted
+from rolecall.learn.data.tables import pool_single_table
 from rolecall.learn.data.views import part_of
 
 if TYPE_CHECKING:
@@ -131,7 +132,8 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
     if isinstance(data, Sequence) and not isinstance(data, str):
         parts = [dataset_of(part) for part in cast("Sequence[object]", data)]
         if clients is not None and clients != len(parts):
-            raise ConfigError("data", f"found {len(parts)} datasets for {clients} clients", hint="Give one for each")
+            hint = "Give one for each, or a single dataset to partition, such as read_tables(...).pool()"
+            raise ConfigError("data", f"found {len(parts)} datasets for {clients} clients", hint=hint)
         if not parts:
             raise ConfigError("data", "there is no dataset", hint="Give one for each client")
         return rc.ElementSpec(factory=dataset_of, options={"given": {"$cycle": parts}}), len(parts)
@@ -226,6 +228,7 @@ def prepare_workload(build: Build, *, has_server: bool = True) -> WorkloadElemen
     clients, nodes, is_personal = build["clients"], build.get("nodes"), has_personal_layers(build.model)
     if None not in (clients, nodes) and clients != nodes:
         raise ConfigError("clients", f"clients={clients} contradicts nodes={nodes}", hint="Give only `clients`")
+    build.data = pool_single_table(build.data, clients or nodes)
     data, given = build.data, build["test"]
     if not isinstance(data, SiteTable):
         data, given = align_data(data, given, is_personal=is_personal)

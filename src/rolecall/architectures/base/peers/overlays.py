@@ -12,7 +12,7 @@ import numpy.typing as npt
 import rolecall as rc
 from rolecall.core.errors import ConfigError
 from rolecall.learn import Dataset
-from rolecall.learn.data.dataset import class_labels
+from rolecall.learn.data.dataset import class_labels, is_regression
 
 Overlay: TypeAlias = dict[rc.RoleId, list[rc.RoleId]]
 
@@ -63,7 +63,7 @@ class LabelOverlay:
 
 def count_labels(data: Dataset) -> dict[int, int]:
     """Return the number of samples of each label; raise `ConfigError` for data without classes."""
-    labels = class_labels(data.y)
+    labels = None if is_regression(data) else class_labels(data.y)
     if labels is None or labels.dtype.kind not in "biu":
         raise ConfigError("topology", "knn compares class labels, and these data have none", hint="Use regular(4)")
     values, counts = np.unique(labels, return_counts=True)

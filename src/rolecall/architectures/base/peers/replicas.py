@@ -13,9 +13,10 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.tolerance import RoundHooks
 from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
+from rolecall.architectures.base.training.model_needs import STEPS, ModelNeed
 from rolecall.architectures.base.training.trainers import Worker
 from rolecall.architectures.base.transforming import require_transformed, transform_change
-from rolecall.core.errors import CallerError, ConfigError, ElementError
+from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.options import check_values, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Differentiable, Gradient, LearningRate, Update, lr_at, mean_metrics, personal
@@ -26,7 +27,7 @@ from rolecall.learn.stopping import StoppingState
 if TYPE_CHECKING:
     _PeerModel = Differentiable
 else:
-    _PeerModel = Differentiable | Trainable  # whole epochs need no gradients; see `Replica.setup`
+    _PeerModel = Differentiable | Trainable  # whole epochs need no gradients; see `_list_model_needs`
 
 
 class NotFinite(CallerError):
@@ -97,6 +98,7 @@ class Replica(RoundHooks, Worker):
     left_out: int | None = None  # the last round whose steps were discarded
     _bad_gradients = 0  # in a row
     _has_trained = False
+    _subclasses_share_needs = True
 
     rounds: int = with_default(options.ROUNDS, 100)
     local_steps: int = with_default(options.LOCAL_STEPS, 1)
@@ -110,15 +112,14 @@ class Replica(RoundHooks, Worker):
         self.unreported: list[Update] = []  # what was measured since the last report, without parameters
         self.since_s: float | None = None
 
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [STEPS] if self.local_training.epochs is None else []
+
     async def setup(self) -> None:
         """Raise `ConfigError` for settings that would have no effect."""
         await super().setup()
         name = type(self).__name__
         check_local_training(name, self.local_training, self.local_steps)
-        if self.local_training.epochs is None and not hasattr(self.model, "gradient"):
-            problem = f"{type(self.model).__name__} is not a Differentiable: it has no gradient"
-            hint = "Give epochs= if the architecture takes it, or see rolecall.learn.Differentiable"
-            raise ElementError(self.id, "model", problem, hint=hint)
         if self.sharing_method is not None and not self.uses_sharing:
             raise ConfigError(name, "it does not take sharing", hint="Derive it from the architecture's own worker")
         if self.changing_graph is not None and not self.uses_changing_graph:

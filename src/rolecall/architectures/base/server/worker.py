@@ -19,6 +19,7 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.links import Push as Push
 from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
+from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
 from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.tensors import Tensors
@@ -93,6 +94,9 @@ class PushWorker(Worker, LocalTester, ServerLink):
         if self.local_steps is not None and self.epochs != 1:
             reason = f"local_steps={self.local_steps} overrides it"
             warn_of_no_effect(self, f"epochs={self.epochs}", reason, "Give only one of them")
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [GRADIENTS] if self.pushes == "gradient" else list_training_needs(self.local_steps, self.mu)
 
     @rc.task
     async def work(self, pulled: PulledModel | None, job: Job) -> Push:

@@ -12,6 +12,7 @@ import msgspec
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.host import warn_of_lost_state
+from rolecall.architectures.base.training.model_needs import OBJECTIVES, ModelNeed
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
@@ -39,6 +40,9 @@ class Minimizing(rc.Extension):
     has_used_objectives = False
     training_start: Tensors | None = None
     """The model that objectives see as `received`, while the role trains in several calls."""
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [OBJECTIVES, *cast(Any, super())._list_model_needs()]
 
     async def report(self, round: int, samples: int, *args: Any, **kwargs: Any) -> None:
         if samples:

@@ -6,6 +6,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import ClassVar, Literal
 
 import anyio
@@ -17,8 +18,10 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.training.local import compute_gradient, train_locally
+from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.options import added_later, constructor_options
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers
 from rolecall.learn.model import computation, resolve_batch_size
@@ -56,6 +59,22 @@ class Worker(rc.Role):
     layer = 0
     _done = 0
     _since: float | None = None
+    _subclasses_share_needs: ClassVar[bool] = False
+    """Whether users' subclasses are checked too. Most can replace the training, and then need other methods."""
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        """Return what the role needs of its element `model` with its present options, beyond the element's type."""
+        return []
+
+    def _check_elements(self) -> None:
+        if not self._subclasses_share_needs and _has_custom_code(self.__class__.__mro__):
+            return
+        for need in self._list_model_needs():
+            model = getattr(self, "model", None)
+            if not need.is_met(model):
+                raise rc.errors.ElementError(self.id, "model", f"{type(model).__name__} {need.problem}", hint=need.hint)
+            if need.uses_gradients and (require_gradients := getattr(model, "require_gradients", None)):
+                require_gradients()
 
     @rc.service(concurrent=True)
     async def pulse(self) -> WorkerStatus:
@@ -84,6 +103,11 @@ class Worker(rc.Role):
         self.log(**{f"train_{name}": value for name, value in measured.items()}, round=round, trained=samples)
         seconds = anyio.current_time() - began_s
         await self.trained.emit(TrainingReport(round, samples, loss, seconds, self.layer))
+
+
+@lru_cache(maxsize=64)  # thousands of clients have one class
+def _has_custom_code(bases: tuple[type, ...]) -> bool:
+    return not all(is_packaged(base) or base.__module__ in ("abc", "typing") for base in bases)
 
 
 class Learner(Worker, ReleasingClient):
@@ -167,6 +191,9 @@ class Trainer(Learner, LocalTester):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._require_one_length(self.epochs)
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return list_training_needs(self._given_local_steps, self.mu)
 
     def _require_one_length(self, epochs: int) -> None:
         if self._given_local_steps is not None and epochs != 1:
@@ -264,6 +291,9 @@ class GradientTrainer(Worker, ReleasingClient):
 
     batch_size: int | None = options.BATCH_SIZE
     lr: learn.LearningRate = options.LR
+
+    def _list_model_needs(self) -> list[ModelNeed]:
+        return [GRADIENTS]
 
     @rc.task
     async def gradient(self, params: Tensors, round: int) -> learn.Gradient:

@@ -1,0 +1,46 @@
+"""What the roles that train can need of a model beyond `fit`; see `Worker._list_model_needs`."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+_RESUMABLE: Final = ("train", "apply_gradient")
+
+
+class ModelNeed(NamedTuple):
+    """A model meets a need if it has all attributes of one of the `alternatives`.
+
+    With `uses_gradients`, the model's `require_gradients`, if it has one, can still refuse.
+    """
+
+    problem: str
+    alternatives: tuple[tuple[str, ...], ...]
+    hint: str = "Use an architecture that only averages models, such as fedavg"
+    uses_gradients: bool = True
+
+    def is_met(self, model: Any) -> bool:
+        """Return whether a model has the methods."""
+        return any(all(hasattr(model, name) for name in names) for names in self.alternatives)
+
+
+GRADIENTS: Final = ModelNeed("has no method `gradient`", (("gradient",), ("has_own_training", *_RESUMABLE)))
+STEPS: Final = ModelNeed(
+    "has no method `gradient`, so it cannot train on single batches",
+    (("gradient",), _RESUMABLE),
+    "Give epochs=1 instead of local_steps",
+    uses_gradients=False,
+)
+PROXIMAL: Final = ModelNeed("has no method `fit_proximal`", (("fit_proximal",), _RESUMABLE), "Give mu=0")
+CORRECTIONS: Final = ModelNeed("has no methods `train` and `apply_gradient` to correct its gradients", (_RESUMABLE,))
+OBJECTIVES: Final = ModelNeed(
+    "is not a torch model, and objectives work on torch modules",
+    (("check_objectives",),),
+    "Give an nn.Module or a TorchModel, or use fedavg without objective=",
+)
+
+
+def list_training_needs(steps: int | None, mu: float = 0.0) -> list[ModelNeed]:
+    """Return what `learn.train` needs for a number of steps (None for epochs) and a proximal weight."""
+    if steps:
+        return [STEPS._replace(uses_gradients=True) if mu else STEPS]
+    return [PROXIMAL] if mu else []
