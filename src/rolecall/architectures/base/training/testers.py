@@ -19,6 +19,7 @@ from rolecall.architectures.base.training.trainers import GradientTrainer, Local
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.groups import Within
 from rolecall.core.options import check_values
+from rolecall.core.scores import add_prefixed
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
@@ -106,10 +107,7 @@ class Tester(PeriodicTests):
         test_sets: Mapping[str, Dataset] = getattr(self.test_data, "test_sets", {})
         for number, (prefix, data) in enumerate(test_sets.items()):
             score = await self.compute(self.model.evaluate, params, data) if number else score
-            named = {f"{prefix}_{name}": value for name, value in numbers(score).items()}
-            if taken := named.keys() & values.keys():
-                raise ConfigError("test", f"two metrics are named {min(taken)!r}", hint=f"Rename the set {prefix!r}")
-            values |= named
+            add_prefixed(values, prefix, numbers(score))
         return values
 
 
