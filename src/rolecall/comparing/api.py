@@ -46,6 +46,7 @@ from rolecall.core.scores import MainMetric
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Scorable, load, test_set
 from rolecall.learn.data.items import dataset_of
+from rolecall.learn.data.tables import pool_single_table
 
 if TYPE_CHECKING:
     from rolecall.app.hardware import Devices, Networks
@@ -119,6 +120,7 @@ def compare(
         ConfigError: a contender or an option is invalid. All are checked before the first run.
         ApplicationFailed: a run has failed.
     """
+    data = pool_single_table(data, clients)
     unit, budget = choose_budget({"samples": samples, "time_s": seconds, "bytes": bytes, "round": rounds}, data)
     check_measuring(points, test_samples, target, stop_at_target)
     has_test = test is not None
