@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -113,3 +114,33 @@ def test_manual_runs_without_torch():
     assert accuracy > 0.8
     assert float(accuracy) == pytest.approx(names["history"].last("accuracy"))
     assert "torch" not in sys.modules
+
+
+def test_each_model_and_run_reads_the_variables_of_its_loss_again():
+    def pull(w, x, y):
+        return (w - target) ** 2
+
+    model = JaxModel(0.0, pull)
+    for target in 1, 2:
+        assert run(fedavg, model, TARGETS, lr=0.5).final["params"] == target
+    target, model = 3, JaxModel(0.0, pull)
+    assert model.evaluate(model.parameters(), TARGETS).loss == 9
+
+
+def test_a_callable_pytree_is_not_an_init_function():
+    class Linear(NamedTuple):
+        w: jax.Array
+
+        def __call__(self, x):
+            return x @ self.w
+
+    model = JaxModel(Linear(np.zeros(4)), lambda net, x, y: ((net(x) - y) ** 2).mean())
+    assert_close([model.export(run(fedavg, model, TARGETS, epochs=80).final)(X)], [TARGETS.y])
+    with pytest.raises(rc.errors.ConfigError, match="not an array"):
+        JaxModel([np.zeros(4), jax.nn.relu], squared_error)
+
+
+def test_a_reset_that_discards_all_gradients_is_reported(caplog):
+    model = JaxModel(np.zeros(4), squared_error, optax.MultiSteps(optax.sgd(0.1), 8))
+    model.fit(model.parameters(), TARGETS)
+    assert "keep_optimizer" in caplog.text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -163,3 +164,43 @@ def test_manual():
     _, accuracy = names["model"].evaluate(test.x.copy(), test.y.copy(), verbose=0)
     assert accuracy > 0.8
     assert accuracy == pytest.approx(names["history"].last("accuracy"))
+
+
+def test_copies_keep_exclusions_from_weight_decay():
+    model = keras.Sequential([keras.Input((4,)), layers.Dense(3, bias_initializer="ones"), layers.Dense(1)])
+    model.compile(keras.optimizers.AdamW(0.05, weight_decay=1.0), "mse")
+    model.optimizer.exclude_from_weight_decay([model.weights[0]], ["bias"])
+    copies = KerasModel(model), copy.copy(KerasModel(model, copy=False))
+    model.fit(X, TARGETS.y.copy(), epochs=2, batch_size=48, verbose=0)
+    for each in copies:
+        assert_close(each.fit(each.parameters(), TARGETS, epochs=2, batch_size=48).params.values(), model.get_weights())
+
+
+def test_the_moving_average_is_applied_or_reported(caplog):
+    own = make_regression()
+    own.compile(keras.optimizers.SGD(0.1, use_ema=True), "mse")
+    model = KerasModel(own)
+    start = model.parameters()
+    own.fit(X, TARGETS.y.copy(), epochs=3, batch_size=48, verbose=0)
+    for options in {}, {"mu": 1e-9}, {"control": start * 0}:
+        assert_close(model.fit(start, TARGETS, epochs=3, batch_size=48, **options).params.values(), own.get_weights())
+    assert "use_ema" not in caplog.text
+    model.apply_gradient(start, model.gradient(start, TARGETS))
+    assert "use_ema" in caplog.text
+
+
+def test_a_reset_that_discards_all_gradients_is_reported(caplog):
+    model = make_regression()
+    model.compile(keras.optimizers.AdamW(gradient_accumulation_steps=2), "mse")
+    assert run(fedavg, model, TARGETS, keep_optimizer=True).final != KerasModel(model).parameters()
+    assert "keep_optimizer" not in caplog.text
+    run(fedavg, model, TARGETS)
+    assert "keep_optimizer" in caplog.text
+
+
+def test_the_export_scores_the_users_bytes_as_the_adapter_does():
+    model, x = KerasModel(make()), np.abs(3 * X).astype(np.uint8)
+    params = model.fit(model.parameters(), CLASSES).params
+    exported, score = model.export(params), model.evaluate(params, learn.ArrayDataset(x, CLASSES.y))
+    model.fit(params, CLASSES)
+    assert_close(exported.evaluate(x, CLASSES.y.copy(), verbose=0), [score.loss, score.accuracy])

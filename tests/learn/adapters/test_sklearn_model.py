@@ -7,14 +7,15 @@ import math
 import numpy as np
 import pytest
 from sklearn import linear_model as linear
+from sklearn import metrics
 from sklearn.base import clone, is_classifier
 from sklearn.metrics import log_loss, mean_squared_error
 from sklearn.neural_network import MLPClassifier, MLPRegressor
 from sklearn.tree import DecisionTreeClassifier
 
 import rolecall as rc
-from rolecall.architectures import asp, diloco, dpsgd, fedasync, fedavg, fedprox, fedsgd, scaffold
-from rolecall.learn import SklearnModel
+from rolecall.architectures import asp, diloco, dpsgd, fedasync, fedavg, fedprox, fedsgd, hermes, scaffold
+from rolecall.learn import ArrayDataset, SklearnModel
 from tests.learn.adapters.common import CLASSES, TARGETS, X, assert_close, check_engines, check_resume, check_seeds, run
 
 pytestmark = pytest.mark.without_torch
@@ -88,3 +89,49 @@ def test_unsuitable_estimators_are_refused(estimator):
         wrap(estimator)
     with pytest.raises(rc.errors.ConfigError, match="SklearnModel"):
         fedavg.app(estimator, CLASSES)
+
+
+@pytest.mark.parametrize("kind", [linear.LogisticRegression, linear.RidgeClassifier])
+def test_balanced_weights_count_the_classes_that_a_client_has(kind):
+    part = CLASSES.subset(np.flatnonzero(CLASSES.y != 1))
+    weights = {label: len(part) / (2 * np.sum(part.y == label)) for label in (0, 2)}
+    models = [wrap(kind(class_weight=each)) for each in ("balanced", weights)]
+    assert_close(*(model.fit(model.parameters(), part, epochs=2).params.values() for model in models))
+
+
+@pytest.mark.parametrize("engine", ["local", pytest.param("processes", marks=pytest.mark.soak)])
+def test_metrics_get_the_predictions_that_they_need(engine):
+    x, y = X.astype(float), (X[:, 0] ** 2 + X[:, 1] > 1).astype(int)
+    given = {"auc": metrics.roc_auc_score, "named": "roc_auc", "scorer": metrics.get_scorer("roc_auc")}
+    given |= {"brier": metrics.brier_score_loss, "log": log_loss, "f1": metrics.f1_score}
+    model = SklearnModel(linear.LogisticRegression(), inputs=4, classes=2, metrics=given)
+    history = run(fedavg, model, ArrayDataset(x, y), {"engine": engine})
+    p = model.export(history.final).predict_proba(x)[:, 1]
+    expected = [*[metrics.roc_auc_score(y, p)] * 3, np.mean((p - y) ** 2), log_loss(y, p), metrics.f1_score(y, p > 0.5)]
+    assert_close(map(history.last, given), expected)
+
+
+def test_a_metric_that_needs_an_absent_class_is_nan():
+    model = SklearnModel(linear.LogisticRegression(), inputs=4, classes=3, metrics={"auc": "roc_auc_ovr"})
+    assert model.evaluate(model.parameters(), CLASSES).metrics["auc"] == 0.5
+    assert math.isnan(model.evaluate(model.parameters(), CLASSES.subset(CLASSES.y != 1)).metrics["auc"])
+
+
+def test_bad_metrics_are_refused():
+    for metric, problem in ("roc_acu", "roc_auc"), (log_loss, "predict_proba"):
+        with pytest.raises(rc.errors.ConfigError, match=problem):
+            SklearnModel(linear.Perceptron(), inputs=4, classes=2, metrics={"m": metric})
+    model = SklearnModel(linear.Ridge(), inputs=4, metrics={"m": lambda y, p: [1, 2], "m_1": mean_squared_error})
+    with pytest.raises(rc.errors.CallerError, match="m_1"):
+        model.evaluate(model.parameters(), TARGETS)
+
+
+@pytest.mark.parametrize(("builder", "options"), [(fedavg, {}), (hermes, {"gate": False})])
+@pytest.mark.parametrize(("name", "scale"), [("counts", 1), ("mnist", 255)])
+def test_only_the_bytes_of_named_datasets_are_scaled(builder, options, name, scale):
+    x = np.random.default_rng(0).integers(256, size=(200, 1, 2, 2), dtype=np.uint8)
+    y, model = x.reshape(-1, 4) @ np.arange(4.0) / scale, wrap(linear.LinearRegression())
+    given, floats = ArrayDataset(x, y, name=name), ArrayDataset(x / scale, y)
+    found, expected = (run(builder, model, data, {"engine": "sim"}, **options).final for data in (given, floats))
+    assert expected.norm() > 1
+    assert_close(found.values(), expected.values())

@@ -14,6 +14,7 @@ from rolecall.core.randomness import PrivateRandom
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, ItemDataset
+from rolecall.learn.adapters.base import has_named_images
 from rolecall.wire import size_bytes
 
 
@@ -28,12 +29,13 @@ class Column(msgspec.Struct, frozen=True, omit_defaults=True):
     values: list[Any] = []
 
 
-class ArrayShard(msgspec.Struct, frozen=True, tag=True):
+class ArrayShard(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
     """The samples of an `ArrayDataset`."""
 
     x: Array
     y: Array
     classes: int | None
+    name: str = "shard"
 
 
 class ItemShard(msgspec.Struct, frozen=True, tag=True):
@@ -49,13 +51,14 @@ def pack(parts: Sequence[Dataset]) -> ArrayShard | ItemShard:
         return ItemShard(_pack_column([item for part in of_items for item in part.fetcher()(np.arange(len(part)))]))
     x = np.concatenate([part.x for part in parts])
     y = np.concatenate([part.y for part in parts])
-    return ArrayShard(x, y, getattr(parts[0], "classes", None))
+    name = cast(ArrayDataset, parts[0]).name if has_named_images(parts[0]) else "shard"  # adapters scale by it
+    return ArrayShard(x, y, getattr(parts[0], "classes", None), name)
 
 
 def unpack(shard: ArrayShard | ItemShard, like: Dataset | None = None) -> Dataset:
     """Return a shard as a dataset; items are batched with the collate function and loader options of `like`."""
     if isinstance(shard, ArrayShard):
-        return ArrayDataset(shard.x, shard.y, shard.classes, name="shard")
+        return ArrayDataset(shard.x, shard.y, shard.classes, name=shard.name)
     items = _unpack_column(shard.items)
     if isinstance(like, ItemDataset):
         return ItemDataset(items, collate=like.collate, loading=like.loading)

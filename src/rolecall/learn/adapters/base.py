@@ -16,7 +16,7 @@ from rolecall.core.randomness import seed_for
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn.data.dataset import BatchOrder, Dataset, as_float
+from rolecall.learn.data.dataset import ArrayDataset, BatchOrder, Dataset, as_float
 from rolecall.learn.data.items import ItemDataset, dataset_of
 from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, Update
 from rolecall.learn.pytorch.notices import warn_once
@@ -24,6 +24,7 @@ from rolecall.learn.pytorch.notices import warn_once
 FIXED_LR: Final = 1.0
 """The `default_lr` of a model whose rate cannot be set, such as one with a schedule."""
 TEST_BATCH_SIZE: Final = 256
+_NAMED_IMAGES: Final = ("mnist", "fashion-mnist", "cifar-10", "femnist", "celeba")
 _ORDER: Final = BatchOrder()
 
 
@@ -123,6 +124,9 @@ class GradientAdapter(ModelAdapter, ABC):
         taken = range(epochs * math.ceil(len(data) / batch_size)) if steps is None else steps
         batches = _read_steps(data, taken, batch_size, seed)
         found = self._run(params, batches, self._choose_lr(lr), memory if keep_optimizer else None, mu, control)
+        if taken and lr != 0 and not keep_optimizer and found.update.params.only("trained") == params.only("trained"):
+            cure = "If its optimizer accumulates gradients or warms up, give keep_optimizer=True"
+            warn_once(f"{type(self).__name__}: a round of training did not change the weights. {cure}.")
         update = structs.replace(found.update, samples=len(data)) if steps is None else found.update
         return Trained(update, found.memory if keep_optimizer else NO_TENSORS, len(taken))
 
@@ -165,15 +169,24 @@ def require_samples(data: Dataset) -> None:
         raise CallerError("The dataset has no samples. Give each client and each test set at least one.")
 
 
+def has_named_images(data: Dataset) -> bool:
+    """Return whether the samples come from a named dataset that stores pixels of 0 to 1 as bytes."""
+    return isinstance(data, ArrayDataset) and data.name in _NAMED_IMAGES
+
+
 def read_arrays(data: Dataset, indices: Array | None = None) -> tuple[Array, Array]:
-    """Return copies of the samples and labels at `indices`, or of all; uint8 images are scaled to 0..1."""
+    """Return copies of the samples and labels at `indices`, or of all; only named images are scaled."""
     stop_if_cancelled()
     require_samples(data := dataset_of(data))
     at = np.arange(len(data)) if indices is None else indices
     x, y = data.reader()(at) if isinstance(data, ItemDataset) else (data.x[at], data.y[at])
     if isinstance(x, Mapping | tuple):
         raise CallerError("A sample has several inputs, but this model takes one array. Concatenate them.")
-    return as_float(np.asarray(x)), np.asarray(y)
+    x = as_float(np.asarray(x)) if has_named_images(data) else np.asarray(x)
+    if x.dtype == np.uint8:
+        unlike = "unlike those of named datasets and of the partition `noise`, which are divided by 255"
+        warn_once(f"Your uint8 samples reach the model unscaled, {unlike}. To choose the scale, give floats.")
+    return x, np.asarray(y)
 
 
 def pack_optimizer(arrays: Iterable[Any]) -> Tensors:
@@ -193,5 +206,8 @@ def make_score(measured: Mapping[str, Any], samples: int) -> Score:
     found: dict[str, float] = {}
     for name, value in measured.items():
         values = np.ravel(value)
-        found |= {name if len(values) == 1 else f"{name}_{at}": float(each) for at, each in enumerate(values)}
+        named = {name if len(values) == 1 else f"{name}_{at}": float(each) for at, each in enumerate(values)}
+        if taken := named.keys() & found.keys():
+            raise CallerError(f"metric {name!r}: it and another metric both report {min(taken)!r}. Rename one.")
+        found |= named
     return Score(found.pop("accuracy", math.nan), found.pop("loss"), samples, found)

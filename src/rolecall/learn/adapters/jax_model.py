@@ -46,20 +46,25 @@ class JaxModel(GradientAdapter):
     def __init__(
         self, params: Any, loss: Callable[..., Any], optimizer: Any = None, *, state: str | tuple[str, ...] = ()
     ) -> None:
-        _, optax = _import_jax()
+        jax, optax = _import_jax()
+        _jit.cache_clear()
         self._loss, self._optimizer = loss, optax.sgd if optimizer is None else optimizer
         self._state = (state,) if isinstance(state, str) else tuple(state)
         if hasattr(self._optimizer, "update"):
             self.default_lr, self._can_set_lr = FIXED_LR, False
         elif not callable(self._optimizer):
             raise ConfigError("JaxModel", f"optimizer is {optimizer!r}", hint="Give optax.adam or optax.adam(1e-3)")
-        self._make = params if callable(params) else None
+        self._make = params if callable(params) and jax.tree_util.all_leaves([params]) else None
         self._initialize(params, ELEMENT_SEED.get() or 0)
 
     def _initialize(self, params: Any, seed: int) -> None:
         jax, _ = _import_jax()
-        tree = params(jax.random.key(seed % 2**31)) if callable(params) else params
-        tree = jax.tree.map(jax.numpy.asarray, tree)
+        tree = params(jax.random.key(seed % 2**31)) if self._make is not None else params
+        try:
+            tree = jax.tree.map(jax.numpy.asarray, tree)
+        except TypeError as error:
+            hint = "Give only the arrays, and add the rest in the loss function"
+            raise ConfigError("JaxModel", "a leaf of params is not an array", hint=hint) from error
         if missing := [key for key in self._state if not isinstance(tree, Mapping) or key not in tree]:
             raise ConfigError("JaxModel", f"params has no key {missing[0]!r}", hint="Give top-level keys as state=")
         self._names = jax.tree_util.tree_map_with_path(lambda path, _: _name_leaf(path), tree)
@@ -76,10 +81,11 @@ class JaxModel(GradientAdapter):
 
     def for_run(self, seed: int) -> Self:
         """Return the model with the initial weights of a run."""
+        _jit.cache_clear()
         seeded = copy.deepcopy(self)
         if self._make is not None:
-            seeded._make = None
             seeded._initialize(self._make, seed)
+            seeded._make = None
         return seeded
 
     def export(self, params: Tensors) -> Any:
@@ -122,8 +128,15 @@ def _import_jax() -> tuple[Any, Any]:
 
 @cache
 def _jit(function: Callable[..., Any], static: int) -> Any:
-    """Compile a function once for all models whose first `static` arguments are equal."""
-    return _import_jax()[0].jit(function, static_argnums=range(static))
+    """Compile a function once for all models whose first `static` arguments are equal.
+
+    Compiling freezes the global variables that a loss reads, so each new model and run clears this cache.
+    """
+
+    def call(*args: Any) -> Any:  # JAX has its own cache for each function object
+        return function(*args)
+
+    return _import_jax()[0].jit(call, static_argnums=range(static))
 
 
 def _name_leaf(path: tuple[Any, ...]) -> str:

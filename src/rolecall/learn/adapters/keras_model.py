@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 import numpy as np
+from msgspec import structs
 
 from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.imports import require_package
@@ -28,6 +29,7 @@ from rolecall.learn.adapters.base import (
 )
 from rolecall.learn.data.dataset import Dataset, to_numpy
 from rolecall.learn.model import Gradient, Score, Trained, Update
+from rolecall.learn.pytorch.notices import warn_once
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
 _GIVE_FUNCTION: Final = "Give the builder a top-level function that creates and compiles the model"
@@ -68,7 +70,7 @@ class KerasModel(GradientAdapter):
         vars(self).update(state)
         self._adopt(self._rebuild(*state["_recipe"]))
 
-    def _rebuild(self, deserialize: Any, config: dict[str, Any], custom: dict[str, Any]) -> Any:
+    def _rebuild(self, deserialize: Any, config: dict[str, Any], custom: dict[str, Any], undecayed: list[int]) -> Any:
         try:
             with PrivateRandom(0).drawing(once=True):
                 model = deserialize({**config, "compile_config": None}, custom_objects=custom, safe_mode=True)
@@ -76,6 +78,9 @@ class KerasModel(GradientAdapter):
                     weight.trainable = entry.part == "trained"
                 with _import_keras().saving.custom_object_scope(custom):
                     model.compile_from_config(config["compile_config"])
+                    if undecayed:  # only an optimizer that is not yet built accepts exclusions
+                        model.optimizer = model.optimizer.from_config(model.optimizer.get_config())
+                        _get_inner_optimizer(model).exclude_from_weight_decay([model.weights[at] for at in undecayed])
             if not model.compiled:
                 raise ValueError("it overrides `compile`")
             _assign(model.weights, self._params.values())
@@ -87,9 +92,7 @@ class KerasModel(GradientAdapter):
         keras = _import_keras()
         if not model.optimizer.built:
             model.optimizer.build(model.trainable_weights)
-        for layer in _walk_layers(model):
-            if isinstance(layer, keras.layers.Normalization):
-                layer.finalize_state()  # it computes with copies of its weights
+        _refresh_normalization(model)
         self._model, self._lock = model, threading.Lock()
         self._initial_state = _read(model.optimizer.variables)
         self._seeds = [each for each in model.variables if each.name == "seed_generator_state"]
@@ -109,6 +112,22 @@ class KerasModel(GradientAdapter):
         else:
             return
         raise ConfigError("model", problem, hint="Use an architecture that only averages models, such as fedavg")
+
+    def export(self, params: Tensors) -> Any:
+        """Return a compiled copy of the Keras model with `params`, such as the result of a run."""
+        model = self._rebuild(*(self._recipe or _describe(self._model)))
+        _assign(model.weights, self._params.replace(params).values())
+        _refresh_normalization(model)
+        return model
+
+    def apply_gradient(
+        self, params: Tensors, gradient: Gradient, *, lr: float | None = None, memory: Tensors | None = None
+    ) -> Trained:
+        """Make one step of the optimizer; see `Resumable`."""
+        optimizer = _get_inner_optimizer(self._model)
+        if optimizer.use_ema and not optimizer.ema_overwrite_frequency:
+            warn_once("KerasModel: use_ema has no effect where gradients are exchanged. Set ema_overwrite_frequency.")
+        return super().apply_gradient(params, gradient, lr=lr, memory=memory)
 
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss and the metrics that the model was compiled with."""
@@ -147,6 +166,10 @@ class KerasModel(GradientAdapter):
     def _read_params(self) -> Tensors:
         return self._params.replace(Tensors(dict(zip(self._params, _read(self._model.weights), strict=True))))
 
+    def _finalize_params(self) -> Tensors:
+        self._model.optimizer.finalize_variable_values(self._model.trainable_weights)  # as `fit` does, for `use_ema`
+        return self._read_params()
+
     def _run(
         self,
         params: Tensors,
@@ -157,7 +180,10 @@ class KerasModel(GradientAdapter):
         control: Tensors | None,
     ) -> Trained:
         if mu or control is not None:
-            return super()._run(params, batches, lr, memory, mu, control)
+            found = super()._run(params, batches, lr, memory, mu, control)
+            with self._holding(found.update.params):
+                self._set_optimizer(lr, found.memory)
+                return Trained(structs.replace(found.update, params=self._finalize_params()), found.memory)
         samples, loss = 0, 0.0
         with self._holding(params) as model:
             self._set_optimizer(lr, memory)
@@ -166,8 +192,7 @@ class KerasModel(GradientAdapter):
                     model.reset_metrics()
                     loss += float(model.train_on_batch(x, y, return_dict=True).get("loss", np.nan)) * len(y)
                 samples += len(y)
-            model.optimizer.finalize_variable_values(model.trainable_weights)  # as `fit` does, for `use_ema`
-            update = Update(self._read_params(), samples, loss / max(1, samples))
+            update = Update(self._finalize_params(), samples, loss / max(1, samples))
             return Trained(update, pack_optimizer(_read(model.optimizer.variables)))
 
     def _differentiate(self, params: Tensors, batch: SeededBatch) -> Gradient:
@@ -240,8 +265,25 @@ def _list_parts(model: Any) -> list[Any]:
     return [parts[id(weight)] for weight in model.weights]
 
 
-def _describe(model: Any) -> tuple[Any, dict[str, Any], dict[str, Any]]:
-    """Return Keras's function that rebuilds a model, its configuration, and the user's classes and functions in it.
+def _refresh_normalization(model: Any) -> None:
+    for layer in _walk_layers(model):
+        if isinstance(layer, _import_keras().layers.Normalization):
+            layer.finalize_state()  # it computes with copies of its weights
+
+
+def _get_inner_optimizer(model: Any) -> Any:
+    return getattr(model.optimizer, "inner_optimizer", model.optimizer)
+
+
+def _list_undecayed(model: Any) -> list[int]:
+    """Return the indices of the weights that are excluded from decay, which Keras keeps only in private attributes."""
+    private = vars(_get_inner_optimizer(model))
+    ids, names = private.get("_exclude_from_weight_decay", ()), private.get("_exclude_from_weight_decay_pattern")
+    return [at for at, weight in enumerate(model.weights) if id(weight) in ids or (names and names.search(weight.name))]
+
+
+def _describe(model: Any) -> tuple[Any, dict[str, Any], dict[str, Any], list[int]]:
+    """Return Keras's function that rebuilds a model, its configuration, the user's code in it, and undecayed weights.
 
     Code is sent by name, so a node rebuilds the model only if its import policy allows Keras and the user's modules.
     """
@@ -262,6 +304,11 @@ def _describe(model: Any) -> tuple[Any, dict[str, Any], dict[str, Any]]:
         return {key: visit(value) for key, value in part.items()}
 
     try:
-        return saving.deserialize_keras_object, visit(saving.serialize_keras_object(model)), custom
+        return (
+            saving.deserialize_keras_object,
+            visit(saving.serialize_keras_object(model)),
+            custom,
+            _list_undecayed(model),
+        )
     except Exception as error:
         raise ConfigError("model", f"Keras cannot copy it: {summary_of(error)}", hint=_GIVE_FUNCTION) from error

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import warnings
 from collections.abc import Callable, Mapping
-from typing import Any, Self
+from typing import Any, Final, Self
 
 import numpy as np
 
 from rolecall.core.context import stop_if_cancelled
-from rolecall.core.errors import CallerError, ConfigError, summary_of
+from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.core.imports import require_package
 from rolecall.core.randomness import ELEMENT_SEED, seed_for, taking_turns
 from rolecall.core.tensor_buffers import Array
@@ -21,6 +22,14 @@ from rolecall.learn.model import Score, Update
 from rolecall.learn.plans import DEFAULT_BATCH_SIZE
 from rolecall.learn.pytorch.notices import warn_once
 
+_METHODS: Final[dict[str, tuple[str, ...]]] = {
+    "y_score": ("predict_proba", "decision_function"),
+    "y_proba": ("predict_proba",),
+    "y_prob": ("predict_proba",),
+    "pred_decision": ("decision_function",),
+}
+"""The estimator's methods that can supply a metric's argument, by the name that scikit-learn gives it."""
+
 
 class SklearnModel(ModelAdapter):
     """Trains a linear model or an MLP of scikit-learn. An epoch is one `partial_fit`, or else a warm-started `fit`.
@@ -29,7 +38,8 @@ class SklearnModel(ModelAdapter):
         estimator: it is copied. If it is fitted, training starts from its weights.
         inputs: the number of features; samples are flattened.
         classes: the number of classes of a classifier, whose labels count from 0.
-        metrics: functions of `(y_true, y_pred)` by name.
+        metrics: by name, scorers, their names such as "roc_auc", or functions of `y_true` and of `y_pred`, `y_score`
+            or `y_proba`.
     """
 
     def __init__(
@@ -38,7 +48,7 @@ class SklearnModel(ModelAdapter):
         *,
         inputs: int,
         classes: int | None = None,
-        metrics: Mapping[str, Callable[..., Any]] | None = None,
+        metrics: Mapping[str, str | Callable[..., Any]] | None = None,
     ) -> None:
         with require_package("sklearn", needed_for="SklearnModel", extra="sklearn"):
             from sklearn.base import clone, is_classifier
@@ -51,6 +61,8 @@ class SklearnModel(ModelAdapter):
             raise ConfigError(name, "with average=, it cannot continue from given weights", hint="Remove average=")
         self._estimator, self._inputs, self._metrics = clone(estimator), inputs, dict(metrics or {})
         self._classes = np.arange(classes or 0) if is_classifier(estimator) else None
+        for metric in self._metrics.values():
+            _make_scorer(metric, estimator)  # fails before a run starts
         self._is_mlp = hasattr(estimator, "hidden_layer_sizes")
         self._rate = "learning_rate_init" if self._is_mlp else "eta0"
         has_rate = getattr(estimator, "learning_rate", None) in ("constant", "invscaling", "adaptive")
@@ -144,11 +156,18 @@ class SklearnModel(ModelAdapter):
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss, the metrics, and the accuracy of a classifier."""
         estimator, (x, y) = self.export(params), self._read(data)
-        predicted = estimator.predict(x)
         found: dict[str, Any] = {"loss": self._compute_loss(estimator, x, y)}
         if self._classes is not None:
-            found["accuracy"] = np.mean(predicted == y)
-        return make_score(found | {name: metric(y, predicted) for name, metric in self._metrics.items()}, len(y))
+            found["accuracy"] = np.mean(estimator.predict(x) == y)
+        for name, metric in self._metrics.items():
+            try:
+                found[name] = _make_scorer(metric, estimator)(estimator, x, y)
+            except ValueError as error:
+                if self._classes is None or np.isin(self._classes, y).all():
+                    raise CallerError(f"metric {name!r}: {summary_of(error)}. Check its arguments.") from error
+                warn_once(f"SklearnModel: metric {name!r} failed on test data that lacks a class, and is NaN there.")
+                found[name] = np.nan
+        return make_score(found, len(y))
 
     def _read(self, data: Dataset) -> tuple[Array, Array]:
         x, y = read_arrays(data)
@@ -168,6 +187,9 @@ class SklearnModel(ModelAdapter):
         elif self._classes is not None and len(absent := np.setdiff1d(self._classes, y)):
             # `fit` would drop the classes that this client lacks, so each gets a sample without weight.
             weights = np.r_[np.ones(len(y)), np.zeros(len(absent))]
+            if getattr(estimator, "class_weight", None) == "balanced":  # an absent class would weigh infinitely much
+                present, counts = np.unique(y, return_counts=True)
+                estimator.class_weight = dict(zip(present, counts.mean() / counts, strict=True))
             estimator.fit(np.pad(x, ((0, len(absent)), (0, 0))), np.r_[y, absent], sample_weight=weights)
         else:
             estimator.fit(x, y)
@@ -178,6 +200,29 @@ class SklearnModel(ModelAdapter):
         if not hasattr(estimator, "predict_proba"):
             return float(np.mean(estimator.predict(x) != y))
         return float(-np.log(np.fmax(estimator.predict_proba(x)[np.arange(len(y)), y], np.finfo(float).eps)).mean())
+
+
+def _make_scorer(metric: Any, estimator: Any) -> Any:
+    """Return a metric as a function of `(estimator, x, y)`."""
+    from sklearn import metrics
+
+    if not callable(metric):
+        if metric not in (known := metrics.get_scorer_names()):
+            hint = f"Give a function, or one of sklearn.metrics.get_scorer_names().{nearest(str(metric), known)}"
+            raise ConfigError("SklearnModel", f"there is no scorer {metric!r}", hint=hint)
+        return metrics.get_scorer(metric)
+    first, second, *_ = *inspect.signature(metric).parameters, "", ""
+    if first == "estimator":
+        return metric
+    if "log_loss" in getattr(getattr(metric, "func", metric), "__name__", ""):  # older releases call it `y_pred`
+        second = "y_proba"
+    methods = _METHODS.get(second, ("predict",))
+    if not any(hasattr(estimator, method) for method in methods):
+        problem = f"a metric takes `{second}`, but the estimator has no {' or '.join(methods)}"
+        raise ConfigError(type(estimator).__name__, problem, hint="Change the metric, or the estimator's loss")
+    if second == "y_score" and len(getattr(estimator, "classes_", ())) == 2:
+        methods = methods[::-1]  # probabilities saturate, but the AUC of more classes needs them
+    return metrics.make_scorer(metric, response_method=methods)
 
 
 def _read_weights(estimator: Any) -> Tensors:
