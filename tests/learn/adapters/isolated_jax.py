@@ -15,6 +15,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import dpsgd, fedavg
 from rolecall.learn import JaxModel
+from rolecall.learn.pytorch.notices import forget_warnings
 from tests.learn.adapters.common import (
     CLASSES,
     TARGETS,
@@ -135,12 +136,14 @@ def test_a_callable_pytree_is_not_an_init_function():
             return x @ self.w
 
     model = JaxModel(Linear(np.zeros(4)), lambda net, x, y: ((net(x) - y) ** 2).mean())
-    assert_close([model.export(run(fedavg, model, TARGETS, epochs=80).final)(X)], [TARGETS.y])
+    plain = run(fedavg, JaxModel(np.zeros(4), squared_error), TARGETS).final["params"]
+    assert_close([model.export(run(fedavg, model, TARGETS).final)(X)], [X @ plain])
     with pytest.raises(rc.errors.ConfigError, match="not an array"):
         JaxModel([np.zeros(4), jax.nn.relu], squared_error)
 
 
 def test_a_reset_that_discards_all_gradients_is_reported(caplog):
+    forget_warnings()
     model = JaxModel(np.zeros(4), squared_error, optax.MultiSteps(optax.sgd(0.1), 8))
     model.fit(model.parameters(), TARGETS)
     assert "keep_optimizer" in caplog.text

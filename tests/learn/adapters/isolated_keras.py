@@ -204,3 +204,9 @@ def test_the_export_scores_the_users_bytes_as_the_adapter_does():
     exported, score = model.export(params), model.evaluate(params, learn.ArrayDataset(x, CLASSES.y))
     model.fit(params, CLASSES)
     assert_close(exported.evaluate(x, CLASSES.y.copy(), verbose=0), [score.loss, score.accuracy])
+
+
+def test_privacy_updates_batch_norm_statistics():
+    model = make(0)
+    plain, private = (run(fedavg, model, privacy=each).final for each in (None, "central(0, clip=1000)"))
+    assert_close(private.values(), plain.values())
