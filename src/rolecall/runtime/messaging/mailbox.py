@@ -143,6 +143,10 @@ class Mailbox(CallTarget):
         self._room_wanted.append((size, ready))
         self._admit_blocked()
 
+    def cancel_announcement(self, ready: Callable[[bool], bool]) -> None:
+        """Stop waiting for room for a message; call `admit_waiting` afterwards."""
+        self._room_wanted[:] = [each for each in self._room_wanted if each[1] is not ready]
+
     def release(self, size: int) -> None:
         """End a reservation: the message is here, or will not come; call `admit_waiting` afterwards."""
         self._reserved -= 1

@@ -271,6 +271,10 @@ class BoundedQueue(Generic[M]):
             self._announced.remove(announced)
             announced.ready(False)
 
+    def cancel_announcement(self, ready: Callable[[bool], bool]) -> None:
+        """Stop waiting for room for a message; call `admit_waiting` afterwards."""
+        self._announced[:] = [each for each in self._announced if each.ready is not ready]
+
     def release(self, size: int) -> None:
         """End a reservation: the message is here, or will not come; to be followed by `admit_waiting`."""
         self._reserved -= 1

@@ -26,6 +26,9 @@ EARLY_S: Final = HEARTBEAT_TIMEOUT_S
 class RoomKeeper(Protocol):
     """A mailbox or the queue of an inbox, which reserves room for messages from other nodes."""
 
+    def cancel_announcement(self, ready: Callable[[bool], bool]) -> None:
+        """Stop waiting for room for a message; to be followed by `admit_waiting`."""
+
     def release(self, size: int) -> None:
         """End a reservation; to be followed by `admit_waiting`."""
 
@@ -39,10 +42,12 @@ class AnnouncedMessage:
     `submit(segments, reserved=...)` hands it over once the payload is here.
     """
 
-    __slots__ = ("keeper", "reserved", "size", "submit", "where")
+    __slots__ = ("keeper", "ready", "reserved", "size", "submit", "where")
 
-    def __init__(self, size: int, keeper: RoomKeeper, submit: Callable[..., None], where: str) -> None:
-        self.size, self.keeper, self.submit, self.where = size, keeper, submit, where
+    def __init__(
+        self, size: int, keeper: RoomKeeper, ready: Callable[[bool], bool], submit: Callable[..., None], where: str
+    ) -> None:
+        self.size, self.keeper, self.ready, self.submit, self.where = size, keeper, ready, submit, where
         self.reserved = False
 
 

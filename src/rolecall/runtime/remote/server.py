@@ -159,7 +159,7 @@ class PeerRequestServer:
             submit = partial(self._submit_announced, mailbox, caller, frame, deadline)
             ready, parent = partial(self._ready, frame.id), RemoteHandling.of(frame.chain)
             reserve = partial(mailbox.reserve, frame.size, ready, parent)
-            self._announce(frame.id, AnnouncedMessage(frame.size, mailbox, submit, mailbox.label), reserve)
+            self._announce(frame.id, AnnouncedMessage(frame.size, mailbox, ready, submit, mailbox.label), reserve)
         except RoleNotOnPeer as why:
             self._keep(frame, segments, why)
         except BaseException as error:
@@ -202,10 +202,15 @@ class PeerRequestServer:
             return ()
 
     def _drop_announced(self, number: int, announced: AnnouncedMessage) -> None:
+        self._end_announcement(number, announced)
+        announced.keeper.admit_waiting()
+
+    def _end_announcement(self, number: int, announced: AnnouncedMessage) -> None:
         del self._requests[number]
         if announced.reserved:
             announced.keeper.release(announced.size)
-            announced.keeper.admit_waiting()
+        else:
+            announced.keeper.cancel_announcement(announced.ready)
 
     def _announce(self, number: int, announced: AnnouncedMessage, reserve: Callable[[], object]) -> None:
         if len(self._requests) >= REQUESTS_MAX:
@@ -239,9 +244,7 @@ class PeerRequestServer:
         announced = self._requests.get(number)
         if not isinstance(announced, AnnouncedMessage):  # it was cancelled
             return
-        del self._requests[number]
-        if announced.reserved:
-            announced.keeper.release(announced.size)
+        self._end_announcement(number, announced)
         try:
             announced.submit(segments, reserved=announced.reserved)
         except BaseException as error:
@@ -401,8 +404,9 @@ class PeerRequestServer:
             inbox = self._network.node.directory.local_inbox(RoleId(frame.to), frame.inbox)
             if frame.size:
                 submit = partial(self._put_announced, frame, where, caller)
-                reserve = partial(inbox.buffer.reserve, caller, frame.size, partial(self._ready, frame.id))
-                self._announce(frame.id, AnnouncedMessage(frame.size, inbox.buffer, submit, where), reserve)
+                ready = partial(self._ready, frame.id)
+                reserve = partial(inbox.buffer.reserve, caller, frame.size, ready)
+                self._announce(frame.id, AnnouncedMessage(frame.size, inbox.buffer, ready, submit, where), reserve)
             else:
                 self._put(inbox, where, caller, frame, segments)
         except RoleNotOnPeer as why:
@@ -441,8 +445,10 @@ class PeerRequestServer:
         admission.future.add_done_callback(partial(self._put_ended, number, where))
 
     def _put_ended(self, number: int, where: str, admission: asyncio.Future[None]) -> None:
-        if self._requests.pop(number, None) is None:  # it was cancelled
+        request = self._requests.get(number)
+        if not isinstance(request, QueueAdmission) or request.future is not admission:  # it was cancelled
             return
+        del self._requests[number]
         if (error := admission.exception()) is None:
             self._send(f.AdmittedFrame(number))
         else:
