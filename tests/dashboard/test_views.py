@@ -192,3 +192,10 @@ def test_a_directory_that_is_reused_shows_only_the_new_run(copied, tmp_path, is_
         for key in ("name", "state", "nodes", "round", "end_s", "bytes", "problems"):
             assert ask(url)[key] == ask(fresh)[key], key
         assert all(ask(url, view) == ask(fresh, view) for view in VIEWS)
+
+
+def test_a_live_run_of_personal_models_opens_on_their_own_data(tmp_path):
+    on_all_data = {"role": "c1/trainer", "time_s": 1, "round": 1, "accuracy": 0.2, "is_run_model": False}
+    append_metrics(tmp_path, on_all_data, {"role": "s/server", "time_s": 2, "round": 1, "client_accuracy": 0.9})
+    with serve(tmp_path) as url:
+        assert ask(url)["metrics"] == ["client_accuracy", "accuracy"]

@@ -18,7 +18,7 @@ from statistics import fmean
 import msgspec
 
 from rolecall.core.records import Metric
-from rolecall.core.scores import group_of, rank_metric
+from rolecall.core.scores import RUN_MODEL, group_of, rank_metric
 from rolecall.observe.curve import CLOCKS, clock_of
 
 MAX_POINTS = 600
@@ -87,6 +87,7 @@ class CurveIndex:
     def __init__(self) -> None:
         self._tracks: dict[str, dict[tuple[str, str], _Track]] = {}
         self._trained = Counter[float]()  # samples, by the time of their report
+        self._secondary: set[str] = set()
 
     def add(self, metric: Metric) -> None:
         """Add the numbers of one record."""
@@ -95,6 +96,8 @@ class CurveIndex:
         key = (group_of(metric.role, metric.values), clock)
         if isinstance(trained := metric.values.get("trained"), int) and 0 < trained < _LARGEST:
             self._trained[metric.time_s] += trained
+        if metric.values.get(RUN_MODEL) is False:
+            self._secondary.update(metric.values)
         for name, value in metric.values.items():
             if name in CLOCKS or isinstance(value, bool) or not isinstance(value, int | float):
                 continue
@@ -108,7 +111,8 @@ class CurveIndex:
 
         def rank(name: str) -> tuple[bool, int]:
             points = (point for track in self._tracks[name].values() for point in track.points.values())
-            return not any(point.count for point in points), rank_metric(name, main_metric)
+            is_empty = not any(point.count for point in points)
+            return is_empty, rank_metric(name, main_metric, is_secondary=name in self._secondary)
 
         return sorted(self._tracks, key=rank)
 
