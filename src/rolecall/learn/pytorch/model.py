@@ -681,12 +681,12 @@ class TorchModel:
 
     @property
     def summable_metrics(self) -> dict[str, bool]:
-        """For each metric object that tests use, whether its states can be summed over clients."""
+        """For each torchmetrics object that tests use, whether its states can be summed over clients."""
         from rolecall.learn.pytorch.measuring import accumulators
         from rolecall.learn.pytorch.metric_states import is_summable
 
         used = accumulators(self._metrics) if self._test is None else {}
-        return {name: is_summable(metric) for name, metric in used.items()}
+        return {name: is_summable(metric) for name, metric in used.items() if hasattr(metric, "metric_state")}
 
     def compute_pooled(self, name: str, states: dict[str, Array]) -> dict[str, float]:
         """Return the values of a metric from its summed states; raise `CallerError` if they do not determine it."""
