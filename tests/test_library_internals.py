@@ -27,6 +27,7 @@ HOMES = {
     "aiodocker": "engines/launchers/docker/client.py",
     "aiohttp": "engines/launchers/docker/client.py",
     "betterproto": "compat/client.py",
+    "keras": "learn/adapters/keras_model.py",
     "torch": "learn/pytorch/internals.py",
 }
 ALSO_ALLOWED = (
@@ -76,7 +77,7 @@ def test_private_attributes_that_are_not_ours_are_used_only_in_those_modules(sou
 def test_these_libraries_have_an_upper_bound():
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = project["optional-dependencies"]
-    listed = map(Requirement, [*project["dependencies"], *extras["containers"], *extras["torch"]])
+    listed = map(Requirement, [*project["dependencies"], *extras["containers"], *extras["keras"], *extras["torch"]])
     bounded = {each.name for each in listed if any(part.operator in ("<", "==") for part in each.specifier)}
     assert not HOMES.keys() - bounded
 

@@ -140,7 +140,7 @@ class Architecture:
         build = Build(self, model, data, given)
         app = self.assemble(build)
         if (main_metric := build.get("main_metric")) is not None:
-            metric, kind = MainMetric.parse(main_metric), type(build.model)
+            metric, kind = MainMetric.parse(main_metric), type(cast(object, build.model))
             cannot_pool = hasattr(kind, "evaluate") and is_packaged(kind) and not hasattr(kind, "compute_pooled")
             if cannot_pool and metric.name.startswith("pooled_"):
                 hint = "Name the metric with the prefix client_ or, with test=, without a prefix"
