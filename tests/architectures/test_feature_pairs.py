@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from functools import cache
 from importlib import import_module
 from itertools import combinations
@@ -18,6 +17,7 @@ from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import ArrayDataset, FedAvgM, Median, Objective, TorchModel, Transform
 from rolecall.learn.privacy import CentralDP, LocalDP, SecureSum
 from rolecall.learn.privacy.keystream import KeyStream
+from tests.architectures.killed import copying_checkpoints
 
 from .references import serial_combined as serial
 from .references.serial import CLASSES, INPUTS
@@ -166,16 +166,10 @@ def build(name, features):
 
 
 def run_killed_and_resumed(name, features, directory):
-    """Resume from what a run has on the disk during its last test."""
-
-    def copy_checkpoints(record):
-        values = getattr(record, "values", {})
-        is_last_test = values.get("round") == serial.ROUNDS and "client_accuracy" in values
-        if is_last_test and not (directory / "left").exists():
-            shutil.copytree(directory / "run", directory / "left", ignore=shutil.ignore_patterns(".*"))
-
+    """Resume from what a run has on the disk after round 2."""
     saving = {"engine": "sim", "checkpoint_every": 2}
-    rc.run_sync(build(name, features), checkpoints=directory / "run", observers=[copy_checkpoints], **saving)
+    with copying_checkpoints(2, directory / "left"):
+        rc.run_sync(build(name, features), checkpoints=directory / "run", **saving)
     history = rc.run_sync(build(name, features), checkpoints=directory / "left", resume="last", **saving)
     assert history.resumed_round == 2
     return history

@@ -21,7 +21,8 @@ CASES: dict[str, Case] = {
     "ditto": Case(_PERSONAL),
     "fedrep": Case(_PERSONAL | {"head_epochs": 1, "lr": decay(0.8, 14)}, model=rc.ElementSpec(MLP)),
     "ifca": Case(_PERSONAL | {"clusters": 2}),
-    "local-only": Case(_PERSONAL, least_accuracy=0.85),
+    # Nothing averages out an epoch's last batch of one sample: at a constant rate, there is no plateau.
+    "local-only": Case(_PERSONAL | {"lr": decay(0.8, 14)}, least_accuracy=0.85),
     "moon": Case(_ALL_CLIENTS),
     "feddyn": Case(_ALL_CLIENTS),
     "fedsgd": Case(_GRADIENTS),

@@ -20,6 +20,7 @@ from rolecall.core.records import Metric, Record
 from rolecall.engines.recovery.checkpoints import Checkpoint
 from rolecall.learn import ArrayDataset, TorchModel
 from rolecall.wire import load_value
+from tests.architectures.killed import copying_checkpoints
 from tests.architectures.kinds import ring_allreduce
 from tests.architectures.references.serial import CLASSES, INPUTS
 from tests.architectures.small import MODEL, SEED, shares, wider
@@ -63,7 +64,8 @@ def test_in_virtual_time_also_what_depends_on_the_order_of_messages_is_the_same(
     run, left = tmp_path / "run", tmp_path / "left"
     app = wagma.app(MODEL, shares(4), rounds=10, test_every=1, size=2, seed=SEED)
     every: dict[str, Any] = {"engine": "sim", "checkpoint_every": 2}
-    whole = rc.run_sync(app, observers=[killed_in_round_7(run, left)], checkpoints=run, **every)
+    with copying_checkpoints(6, left):
+        whole = rc.run_sync(app, checkpoints=run, **every)
     again = rc.run_sync(app, checkpoints=left, resume="last", **every)
     assert (again.digest, again.resumed_round) == (whole.digest, 6)
 

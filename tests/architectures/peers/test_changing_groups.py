@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 from collections import defaultdict
 
 import anyio
@@ -15,8 +14,8 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import dedloc, edgegossip, moshpit, rna
 from rolecall.architectures.base.collectives.parts import PackedValues, TensorPart
-from rolecall.core.records import Metric
 from rolecall.learn import TorchModel
+from tests.architectures.killed import copying_checkpoints
 from tests.architectures.references import serial, serial_groups
 from tests.architectures.small import MODEL, SEED, assert_same, models, nodes, shares, start, with_class
 
@@ -369,12 +368,9 @@ def test_invalid_options_are_refused_by_name(builder, options):
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_killed_run_resumes(name, tmp_path):
-    def copy_in_round_7(record):
-        if isinstance(record, Metric) and record.values.get("round") == 7 and not (tmp_path / "left").exists():
-            shutil.copytree(tmp_path / "run", tmp_path / "left", ignore=shutil.ignore_patterns(".*"))
-
     app = BUILDERS[name](rounds=10, test_every=1, devices=[1, 0.7, 0.45, 0.3])
-    whole = run(app, observers=[copy_in_round_7], checkpoints=tmp_path / "run", checkpoint_every=2)
+    with copying_checkpoints(6, tmp_path / "left"):
+        whole = run(app, checkpoints=tmp_path / "run", checkpoint_every=2)
     again = run(app, checkpoints=tmp_path / "left", resume="last", checkpoint_every=2)
     assert 0 < again.resumed_round < 7
     assert [state.round for who, state in again.states.items() if who.name == "worker"] == [10] * 4

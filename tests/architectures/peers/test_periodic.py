@@ -20,8 +20,8 @@ from rolecall.comparing.workload import packaged
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import MLP, ArrayDataset, EarlyStopping, TorchModel, shard, test_set
 from tests.architectures.failures.test_moved_roles import wander
-from tests.architectures.failures.test_resumed import killed_in_round_7
 from tests.architectures.families import asynchronous, periodic
+from tests.architectures.killed import copying_checkpoints
 from tests.architectures.references import serial, serial_periodic
 from tests.architectures.small import MODEL, SEED, assert_same, models, nodes, own_loop, shares, start
 
@@ -317,7 +317,8 @@ def test_easgd_fails_with_the_name_of_a_lost_center():
 def test_a_run_that_was_killed_resumes_to_the_same_models(module, tmp_path):
     model = TorchModel(linear, momentum=None if module is diloco else 0.5, seed=0)
     app, whole, left = build(module, model, test_every=1), tmp_path / "whole", tmp_path / "left"
-    expected = run(app, observers=[killed_in_round_7(whole, left)], checkpoints=whole, checkpoint_every=2)
+    with copying_checkpoints(6, left):
+        expected = run(app, checkpoints=whole, checkpoint_every=2)
     again = run(app, checkpoints=left, resume="last")
     assert again.resumed_round in (4, 6) and again.digest == expected.digest
 

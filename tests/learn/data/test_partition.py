@@ -38,9 +38,10 @@ def test_parts_are_disjoint_complete_and_not_empty(scheme: str, labels: list[int
 @given(schemes, st.integers(0, 2**64))
 def test_a_seed_decides(scheme: str, seed: int) -> None:
     once, again = (partition(scheme, LABELS, 5, seed) for _ in range(2))
-    other = partition(scheme, LABELS, 5, seed + 1)
+    # `shards(1)` has only 120 outcomes, so two seeds can give the same one.
+    others = (partition(scheme, LABELS, 5, seed + step) for step in range(1, 6))
     assert [part.tolist() for part in once] == [part.tolist() for part in again]
-    assert [part.tolist() for part in once] != [part.tolist() for part in other]
+    assert any([part.tolist() for part in once] != [part.tolist() for part in other] for other in others)
 
 
 @given(st.lists(st.integers(1, 50), min_size=1, max_size=8))
