@@ -267,7 +267,7 @@ def list_lowest_versions() -> list[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = list(project["dependencies"])
     for extra, more in project["optional-dependencies"].items():
-        if extra not in ("test", "dev", "docs"):
+        if extra not in ("test", "dev", "docs", "keras"):  # Keras needs a newer numpy than the rest
             requirements += more
     bounds = dict(match.groups() for text in requirements if (match := re.match(r"([\w.-]+)>=([\d.]+)", text)))
     bounds["mlflow-skinny"] = bounds["mlflow"]
