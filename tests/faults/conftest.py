@@ -30,6 +30,7 @@ from rolecall.runtime.remote.network import NodeNetwork, RemoteNodes
 from rolecall.wire.link.frames import URGENT_FRAMES, Frame
 from rolecall.wire.link.manager import LinkLimits
 from rolecall.wire.transport.shared_segments import PREFIX
+from tests.leaks import find_leaked_tasks
 
 SECRET = b"a secret of one run"
 
@@ -166,7 +167,7 @@ class Cluster:
         await self._stack.__aexit__(*error)
         for _ in range(5):
             await asyncio.sleep(0)
-        left = asyncio.all_tasks() - self._before
+        left = await find_leaked_tasks(self._before)
         gc.collect()
         await asyncio.sleep(0)
         if error[1] is None:

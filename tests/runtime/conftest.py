@@ -21,6 +21,7 @@ from rolecall.runtime.hosting.elements import ElementSource
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
 from rolecall.runtime.messaging.directory import Directory
+from tests.leaks import find_leaked_tasks
 
 R = TypeVar("R", bound=rc.Role)
 
@@ -91,7 +92,7 @@ class World:
 
     async def __aexit__(self, *error: Any) -> None:
         await self._stack.__aexit__(*error)
-        left = asyncio.all_tasks() - self._before
+        left = await find_leaked_tasks(self._before)
         gc.collect()
         await asyncio.sleep(0)
         if error[1] is None:

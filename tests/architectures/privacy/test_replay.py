@@ -46,4 +46,4 @@ def test_the_terminal_and_the_files_show_no_finite_epsilon_after_a_round_without
     [directory] = (tmp_path / "runs").iterdir()
     metrics = map(json.loads, (directory / "metrics.jsonl").read_text().splitlines())
     assert [(line["round"], line["epsilon"] is None) for line in metrics if "epsilon" in line] == [(1, 0), (2, 1)]
-    assert "epsilon" not in json.loads((directory / "summary.json").read_text())
+    assert json.loads((directory / "summary.json").read_text())["epsilon"] is None

@@ -125,9 +125,9 @@ class TestShards:
     def test_are_partitioned_once(self, registered: None, monkeypatch: pytest.MonkeyPatch) -> None:
         calls: list[str] = []
 
-        def counted(scheme: str, labels: Any, parts: int, seed: int, users: Any = None) -> list[Any]:
+        def counted(scheme: str, *args: Any) -> list[Any]:
             calls.append(scheme)
-            return unsorted_parts(scheme, labels, parts, seed, users)
+            return unsorted_parts(scheme, *args)
 
         monkeypatch.setattr(data, "unsorted_parts", counted)
         for index in range(5):
