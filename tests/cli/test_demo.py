@@ -69,7 +69,7 @@ def test_an_architecture_is_worth_more_than_its_nodes_alone(rolecall: Rolecall, 
     assert last["accuracy"] >= max(0.75, 0.0 if is_iid or is_personal else last["local_only"] + 0.25)
     if name in ONE_MODEL | MANY_MODELS:  # with the others, it depends on the round in which they end
         assert (last["consensus"] > 0.0) == (name in MANY_MODELS)
-    assert last["architecture"] == last["name"] == name
+    assert last["architecture"] == last["name"] == ("epidemic" if name.startswith("epidemic") else name)
     assert time.process_time() - began_s < CPU_S
 
 

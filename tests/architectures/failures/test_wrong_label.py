@@ -15,9 +15,9 @@ from rolecall.learn import ArrayDataset
 EXPLANATION = "a label is out of range"
 
 
-def run_with_labels(*labels):
+def run_with_labels(*labels, **options):
     data = [ArrayDataset(np.ones((8, 2), np.float32), np.full(8, label)) for label in labels]
-    return rc.run_sync(fedavg.app(nn.Linear(2, 2), data, rounds=2), seed=1)
+    return rc.run_sync(fedavg.app(nn.Linear(2, 2), data, rounds=2, **options), seed=1)
 
 
 def list_warnings(caplog):
@@ -33,6 +33,6 @@ def test_run_that_continues_names_each_client_and_explains_once(caplog):
 
 def test_run_that_fails_explains_only_in_its_error(caplog):
     with pytest.raises(rc.errors.ApplicationFailed) as failure:
-        run_with_labels(2, 2, 2)
+        run_with_labels(2, 2, 2, quorum=1)  # waits for all: an error after the round has ended is a dead letter
     assert str(failure.value).count(EXPLANATION) == 1
     assert not any(EXPLANATION in text for text in list_warnings(caplog))
