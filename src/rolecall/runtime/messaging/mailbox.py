@@ -66,7 +66,7 @@ class Mailbox(CallTarget):
         self.waiting: list[Invocation] = []
         self.waiting_bytes = 0
         self.blocked: list[Invocation] = []
-        self._room_wanted: list[tuple[int, Callable[[bool], bool]]] = []
+        self._room_wanted: dict[Callable[[bool], bool], int] = {}
         self.workers: list[MailboxWorker] = []
         self.idle: list[MailboxWorker] = []
         self.handled = 0
@@ -140,12 +140,12 @@ class Mailbox(CallTarget):
             return
         if parent is not None and (self.blocked or self._room_wanted or not self._fits(size)):
             self.refuse_cycle(parent)
-        self._room_wanted.append((size, ready))
+        self._room_wanted[ready] = size
         self._admit_blocked()
 
     def cancel_announcement(self, ready: Callable[[bool], bool]) -> None:
         """Stop waiting for room for a message; call `admit_waiting` afterwards."""
-        self._room_wanted[:] = [each for each in self._room_wanted if each[1] is not ready]
+        self._room_wanted.pop(ready, None)
 
     def release(self, size: int) -> None:
         """End a reservation: the message is here, or will not come; call `admit_waiting` afterwards."""
@@ -200,13 +200,14 @@ class Mailbox(CallTarget):
         """Admit senders while there is room, local and remote ones in turn."""
         while self.blocked or self._room_wanted:
             remote = bool(self._room_wanted) and (self._remote_turn or not self.blocked)
-            if not (self._fits(self._room_wanted[0][0]) if remote else self._has_room(self.blocked[0])):
+            if not (self._fits(next(iter(self._room_wanted.values()))) if remote else self._has_room(self.blocked[0])):
                 return
             self._remote_turn = not remote
             if not remote:
                 self._admit(self.blocked.pop(0))
             else:
-                size, ready = self._room_wanted.pop(0)
+                ready = next(iter(self._room_wanted))
+                size = self._room_wanted.pop(ready)
                 if ready(True):
                     self._reserved += 1
                     self._reserved_bytes += size
@@ -292,7 +293,9 @@ class Mailbox(CallTarget):
         self.waiting.clear()
         self.blocked.clear()
         while self._room_wanted:  # the payloads come, and are answered with the error
-            self._room_wanted.pop(0)[1](False)
+            ready = next(iter(self._room_wanted))
+            del self._room_wanted[ready]
+            ready(False)
         return left
 
 

@@ -150,7 +150,7 @@ class BoundedQueue(Generic[M]):
         self._items: list[_Entry[M]] = []  # an empty deque takes ten times the memory
         self._parked: list[_Entry[M]] = []
         self._receipts: list[_Receipt[M]] = []
-        self._announced: list[_Announced] = []
+        self._announced: dict[Callable[[bool], bool], _Announced] = {}
         self._distant_turn = True
         self._reserved = self._reserved_bytes = 0
 
@@ -219,13 +219,14 @@ class BoundedQueue(Generic[M]):
         """
         while self._parked or self._announced:
             distant = bool(self._announced) and (self._distant_turn or not self._parked)
-            if not self._has_room(self._announced[0].size if distant else self._parked[0].bytes):
+            first = next(iter(self._announced.values())) if distant else self._parked[0]
+            if not self._has_room(first.size if isinstance(first, _Announced) else first.bytes):
                 break
             self._distant_turn = not distant
-            self._let_in(self._announced[0] if distant else self._parked[0])
+            self._let_in(first)
         if (self._parked or self._announced) and len(self._items) + self._reserved < self.capacity:
             here = {entry.source for entry in self._items}
-            everybody: list[_Entry[M] | _Announced] = [*self._parked, *self._announced]
+            everybody: list[_Entry[M] | _Announced] = [*self._parked, *self._announced.values()]
             for waiting in everybody:
                 if waiting.source not in here and len(self._items) + self._reserved < self.capacity:
                     here.add(waiting.source)
@@ -234,7 +235,7 @@ class BoundedQueue(Generic[M]):
     def _let_in(self, waiting: _Entry[M] | _Announced) -> None:
         """Admit a message that waits, or reserve room for one that was announced."""
         if isinstance(waiting, _Announced):
-            self._announced.remove(waiting)
+            del self._announced[waiting.ready]
             if waiting.ready(True):
                 self._reserved += 1
                 self._reserved_bytes += waiting.size
@@ -259,7 +260,7 @@ class BoundedQueue(Generic[M]):
         `ready(True)` means that the room is reserved until `release`; if it returns False, the message was cancelled.
         `ready(False)` asks for the payload without room, since a receiver waits for a message of that source.
         """
-        self._announced.append(_Announced(source, size, ready))
+        self._announced[ready] = _Announced(source, size, ready)
         self._unpark()
         for receipt in self._receipts:
             self._ask_for(receipt)
@@ -267,13 +268,13 @@ class BoundedQueue(Generic[M]):
     def _ask_for(self, receipt: _Receipt[M]) -> None:
         """Ask for the announced messages that a receiver may be waiting for: a full queue may hold others."""
         missing = [source for source, entry in receipt.taken.items() if entry is None]
-        for announced in [each for each in self._announced if None in missing or each.source in missing]:
-            self._announced.remove(announced)
+        for announced in [each for each in self._announced.values() if None in missing or each.source in missing]:
+            del self._announced[announced.ready]
             announced.ready(False)
 
     def cancel_announcement(self, ready: Callable[[bool], bool]) -> None:
         """Stop waiting for room for a message; call `admit_waiting` afterwards."""
-        self._announced[:] = [each for each in self._announced if each.ready is not ready]
+        self._announced.pop(ready, None)
 
     def release(self, size: int) -> None:
         """End a reservation: the message is here, or will not come; to be followed by `admit_waiting`."""
@@ -396,7 +397,7 @@ class BoundedQueue(Generic[M]):
                 entry.admission.set_exception(error.copied())
         self._parked.clear()
         while self._announced:  # each payload comes, and is answered with the reason
-            self._announced.pop(0).ready(False)
+            self._announced.pop(next(iter(self._announced))).ready(False)
 
 
 # -------------------------------------------------------------------------------------------------------------- items
