@@ -56,6 +56,7 @@ class _Track:
     roles: set[str] = field(default_factory=set)
     points: dict[float, _Point] = field(default_factory=dict)
     not_finite: int = 0
+    is_secondary: bool = False
 
     def add(self, metric: Metric, x: float, value: float) -> None:
         self.roles.add(metric.role)
@@ -87,7 +88,6 @@ class CurveIndex:
     def __init__(self) -> None:
         self._tracks: dict[str, dict[tuple[str, str], _Track]] = {}
         self._trained = Counter[float]()  # samples, by the time of their report
-        self._secondary: set[str] = set()
 
     def add(self, metric: Metric) -> None:
         """Add the numbers of one record."""
@@ -96,8 +96,6 @@ class CurveIndex:
         key = (group_of(metric.role, metric.values), clock)
         if isinstance(trained := metric.values.get("trained"), int) and 0 < trained < _LARGEST:
             self._trained[metric.time_s] += trained
-        if metric.values.get(RUN_MODEL) is False:
-            self._secondary.update(metric.values)
         for name, value in metric.values.items():
             if name in CLOCKS or isinstance(value, bool) or not isinstance(value, int | float):
                 continue
@@ -105,6 +103,7 @@ class CurveIndex:
             if key not in tracks:
                 tracks[key] = _Track(*key)
             tracks[key].add(metric, x, value)
+            tracks[key].is_secondary |= metric.values.get(RUN_MODEL) is False
 
     def names(self, main_metric: str | None = None) -> list[str]:
         """Return the names of the metrics: the main one first, and last those that never had a finite value."""
@@ -112,7 +111,8 @@ class CurveIndex:
         def rank(name: str) -> tuple[bool, int]:
             points = (point for track in self._tracks[name].values() for point in track.points.values())
             is_empty = not any(point.count for point in points)
-            return is_empty, rank_metric(name, main_metric, is_secondary=name in self._secondary)
+            is_secondary = all(track.is_secondary for track in self._tracks[name].values())
+            return is_empty, rank_metric(name, main_metric, is_secondary=is_secondary)
 
         return sorted(self._tracks, key=rank)
 
@@ -126,7 +126,10 @@ class CurveIndex:
         tracks = list(self._tracks.get(name, {}).values())
         if not tracks:
             return PlottedCurve(note="This metric was not logged.")
-        line = min(tracks, key=lambda track: ("/" not in track.kind, len(track.roles), track.clock == "time_s"))
+        line = min(
+            tracks,
+            key=lambda track: (track.is_secondary, "/" not in track.kind, len(track.roles), track.clock == "time_s"),
+        )
         if axis == "round" and line.clock == "time_s":
             return PlottedCurve(note="This metric has no rounds. Plot it over time.")
         if axis == "samples" and not self._trained:
