@@ -136,3 +136,4 @@ nav:
       - internals/links.md
       - internals/wire-format.md
       - internals/performance.md
+      - internals/pods.md
