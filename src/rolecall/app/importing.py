@@ -31,6 +31,7 @@ from rolecall.core.errors import ConfigError, nearest, summary_of
 from rolecall.core.files import script_name
 from rolecall.core.import_guard import check_import, set_import_guard
 from rolecall.core.site_policy import get_site_policy
+from rolecall.core.syntax import parse_source
 from rolecall.core.tracebacks import is_runtime, is_users
 from rolecall.runtime.hosting.contents import SCRATCH
 from rolecall.wire.serialization.objects import names_in
@@ -188,7 +189,7 @@ def require_guarded(line: int, engine: str) -> None:
     """Raise `ConfigError` if a line of the script is executed whenever the script is imported; reads the file."""
     file = Path(sys.modules["__main__"].__file__ or "")
     try:
-        nodes = ast.walk(ast.parse(file.read_bytes()))
+        nodes = ast.walk(parse_source(file.read_bytes()))
     except (OSError, SyntaxError, ValueError):  # such as a program that is no text
         return
     conditions = (node for node in nodes if isinstance(node, ast.If | ast.Match))

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 from rolecall.core.errors import ConfigError, RolecallError, nearest, summary_of
 from rolecall.core.import_guard import check_import
+from rolecall.core.syntax import parse_source
 
 Makers: TypeAlias = Mapping[str, Callable[..., Any]]
 
@@ -53,7 +54,8 @@ def imported_names(text: str) -> list[str]:
 def _parse(text: str) -> ast.expr:
     if len(text) > _LONGEST:
         raise ValueError(f"it has {len(text):,} characters, at most {_LONGEST:,} are allowed")
-    return ast.parse(_COLON.sub(".", text.strip()), mode="eval").body
+    tree: ast.Expression = parse_source(_COLON.sub(".", text.strip()), mode="eval")
+    return tree.body
 
 
 def _import_name(node: ast.Attribute) -> str:
