@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import sys
+import threading
 from collections import Counter
 
 import anyio
@@ -20,7 +22,9 @@ from rolecall.app.spec import NodeSpec
 from rolecall.architectures import fedavg, fedbuff, scaffold
 from rolecall.architectures.base import RandomSelector, Trainer
 from rolecall.architectures.base.server.combining import _draw_order
+from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.launchers import local
+from rolecall.engines.recovery.checkpoints import Checkpoints
 from rolecall.learn import ArrayDataset, TorchModel
 from rolecall.runtime.hosting import idle_nodes
 from rolecall.runtime.hosting.node import Node
@@ -209,6 +213,25 @@ def test_a_restarted_client_that_had_not_trained_has_lost_nothing(caplog):
 
 
 def test_a_checkpoint_has_a_state_that_has_returned_to_its_start(close_early, tmp_path):
+    close_early()
+    app = fedavg.app(Net, FEW, test=TEST, clients=3, rounds=2, trainer=Toggling)
+    rc.run_sync(app, checkpoints=tmp_path, checkpoint_every=1)
+    assert not rc.run_sync(app, resume=tmp_path).states["client3/trainer"].is_on
+
+
+def test_the_last_checkpoint_is_right_when_the_one_before_is_written_late(close_early, monkeypatch, tmp_path):
+    finishing, write, finish = threading.Event(), Checkpoints.write, Checkpointer.finish
+
+    def write_late(*args):
+        assert finishing.wait(60)
+        write(*args)
+
+    async def finish_first(self):
+        asyncio.get_running_loop().call_later(0.2, finishing.set)
+        await finish(self)
+
+    monkeypatch.setattr(Checkpoints, "write", write_late)
+    monkeypatch.setattr(Checkpointer, "finish", finish_first)
     close_early()
     app = fedavg.app(Net, FEW, test=TEST, clients=3, rounds=2, trainer=Toggling)
     rc.run_sync(app, checkpoints=tmp_path, checkpoint_every=1)

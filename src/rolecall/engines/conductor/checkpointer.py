@@ -83,6 +83,8 @@ class Checkpointer:
         """Whether no routine counts rounds for all, or none is left that does."""
         self._news, self._running, self._taking = anyio.Event(), anyio.CancelScope(), anyio.Lock()
         self._writing = anyio.CapacityLimiter(1)
+        self._written: anyio.Event | None = None
+        """Set when `run` has written its latest checkpoint."""
         self._metrics: list[Metric] = []
         """All metrics since this run began or resumed."""
         self._tests: list[Metric] = []
@@ -209,9 +211,11 @@ class Checkpointer:
                     self._waiting.clear()
                     self.late.clear()
                     await self._call(Agent.go_on, self._limit, self._round)
+                    self._written = anyio.Event()
                 with anyio.CancelScope(shield=True):  # `finish` may halt the rounds meanwhile
                     await self._write(taken)
                 del taken  # or two checkpoints would be in memory while the next is taken
+                self._written.set()
 
     def _rounds(self, round_s: float) -> int:
         """Return after how many rounds of so many seconds the next checkpoint is due: if possible, after a test."""
@@ -285,6 +289,8 @@ class Checkpointer:
                 await self._call(Agent.end_pauses)
             with anyio.move_on_after(self._run.last_round_s or DRAIN_S) as scope:
                 await self._all_wait()
+            if self._written is not None:  # what a checkpoint must include depends on what has been saved before
+                await self._written.wait()
             self._round += done
             if scope.cancelled_caught:
                 self._warn("not all roles finished the round in time")
