@@ -567,6 +567,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
             if self._policy.strict and snapshot.elements is not None:
                 await self._admit_names(role, snapshot.elements.names)
             instance.hosting = replace(instance.hosting, snapshot=snapshot)
+            instance.was_saved = True
             if instance.status is not Status.DECLARED:
                 await instance.roll_back(snapshot)
 

@@ -44,6 +44,7 @@ class MovedState(msgspec.Struct, frozen=True):
     main_goes_on: bool
     former: list[str]
     rounds: dict[str, int]
+    was_saved: bool = False
 
 
 class Waiting(msgspec.Struct, frozen=True):
@@ -156,7 +157,7 @@ class MovingAgent(NodeRole):
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
             goes_on, begun = instance.main_goes_on, self._node.gate.begun if self._node.gate is not None else {}
             rounds = {routine: count for routine, count in begun.items() if routine.startswith(f"{role}.")}
-            state = MovedState(snapshot, goes_on, former, rounds)
+            state = MovedState(snapshot, goes_on, former, rounds, instance.was_saved)
             await target.take_state(role, state)
         except BaseException:
             instance.stay()
@@ -304,6 +305,7 @@ class MovingAgent(NodeRole):
         with self._waiting_for(role):
             await instance.restore_moved(snapshot, admitted)
         instance.arrived, arrival.main_goes_on = True, state.main_goes_on
+        instance.was_saved = state.was_saved
         self._former[role] = state.former
         if self._node.gate is not None:
             self._node.gate.begun.update(state.rounds)

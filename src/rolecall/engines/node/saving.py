@@ -104,7 +104,7 @@ class RoleStates:
         return None if held is None else await anyio.to_thread.run_sync(whole_model, held, elements)
 
     def take_snapshots(self, roles: list[RoleId] | None) -> dict[RoleId, TypedValue]:
-        """Return the encoded snapshots of some roles or of all, except empty ones."""
+        """Return the encoded snapshots of some roles or of all, except of those that never had anything to save."""
         found: dict[RoleId, TypedValue] = {}
         for instance in list_roles(self._node):
             if roles is not None and instance.id not in roles:
@@ -115,6 +115,8 @@ class RoleStates:
                 continue
             snapshot = instance.snapshot()
             if snapshot.state is not None or snapshot.extra is not None or snapshot.draws or snapshot.elements:
+                instance.was_saved = True
+            if instance.was_saved:
                 made_of = snapshot_type(type(instance.role))
                 found[instance.id] = TypedValue.encoded(snapshot, made_of, f"{instance.id}: state")
         return found

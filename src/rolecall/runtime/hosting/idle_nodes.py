@@ -76,6 +76,8 @@ class IdleNodes:
 def _can_continue(instance: RoleInstance) -> bool:
     """Return whether no attribute can refer to what is released, and a checkpoint would need no element."""
     declared, options, made = instance.declared.elements, instance.hosting.options, type(instance.role)
+    if instance.was_saved and instance.declared.state is None and not instance.draws:
+        return False  # closed, it would have no snapshot to replace the earlier one
     has_others = False
     for name, value in vars(instance.role).items():
         if name in declared:

@@ -145,6 +145,7 @@ class RoleInstance(ElementOwner):
         "late_",
         "relations",
         "started",
+        "was_saved",
     )
 
     late = OnUse(LateAnswers)
@@ -158,6 +159,8 @@ class RoleInstance(ElementOwner):
         self.started: dict[Invocation, None] = {}
         self.arrived = False
         """Whether the role has come from another node."""
+        self.was_saved = False
+        """Whether an earlier snapshot exists, which even an empty one has to replace."""
         self._activation: LoadedOnce | None = None
         self._restoration: Restoration | None = None
         self._restored: RestoredElements | None = None
