@@ -1,6 +1,8 @@
 from __future__ import annotations
 
+import threading
 from abc import abstractmethod
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import msgspec
@@ -297,3 +299,31 @@ def test_elements_and_relationships_that_are_overridden_are_gone() -> None:
 
     found = declarations(Settled)
     assert not found.elements and list(found.relationships) == ["sources"]
+
+
+def test_threads_that_inspect_a_new_role_at_once_get_the_same_class_of_states():
+    together = threading.Barrier(2, timeout=60)
+
+    class Meeting(msgspec.Struct):
+        place: int = msgspec.field(default_factory=together.wait)
+
+    class Twofold(rc.Role):
+        first = rc.State(Meeting)
+        second = rc.State(Meeting)
+
+    with ThreadPoolExecutor(2) as pool:
+        one, other = pool.map(declarations, [Twofold] * 2)
+    assert one.state.type is other.state.type is declarations(Twofold).state.type
+
+
+def test_threads_that_extend_a_role_at_once_get_the_same_class():
+    together = threading.Barrier(2, timeout=60)
+
+    class Meeting(rc.Role):
+        def __init_subclass__(cls):
+            super().__init_subclass__()
+            together.wait()
+
+    with ThreadPoolExecutor(2) as pool:
+        one, other = pool.map(combined, [Meeting] * 2, [(Source,)] * 2)
+    assert one is other

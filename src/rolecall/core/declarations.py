@@ -38,6 +38,12 @@ class Declarations(msgspec.Struct, frozen=True):
         return [*self.channels, *self.topics, *self.inboxes]
 
 
+# `functools.cache` gives each thread its own result when first calls overlap, as those of two nodes in one process do.
+# These results have generated classes, so all must use the first. A lock could deadlock with imports in users' code.
+_first_declarations: dict[type, Declarations] = {}
+_first_combined: dict[tuple[type[Role], ...], type[Role]] = {}
+
+
 @functools.cache
 def declarations(cls: type) -> Declarations:
     """Return what `cls` declares.
@@ -60,7 +66,7 @@ def declarations(cls: type) -> Declarations:
     )
     _check_signatures(found)
     _check_handlers(found)
-    return found
+    return _first_declarations.setdefault(cls, found)
 
 
 def _marks(cls: type, name: str) -> list[Handles]:
@@ -127,7 +133,7 @@ def combined(base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]
         made: type[Role] = cast(Any, type(base))(name, (*parts, base), namespace)
     except TypeError as error:
         raise DeclarationError(type_name(base), f"it cannot be combined into {name}: {error}") from error
-    return made
+    return _first_combined.setdefault((base, *extensions), made)
 
 
 def _beside(hook: str, base: type[Role], extensions: tuple[type[Role], ...]) -> Any:
