@@ -21,3 +21,9 @@ def test_short_run(case):
 def test_whole_demo(name):
     differences = find_differences(summarize(run_demo(name)), DEMOS[name], tolerance=0.01)
     assert not differences, "\n".join(f"{name}: {text}" for name, text in differences.items())
+
+
+def test_the_sizes_of_shards_are_the_recorded_ones_on_every_machine():
+    """Sizes do not depend on rounding, but `find_differences` skips them on a machine that rounds differently."""
+    metrics = run_case("hermes+plain").metrics
+    assert {metric.values["shard_bytes"] for metric in metrics if "shard_bytes" in metric.values} == {12_736}

@@ -130,7 +130,9 @@ class DataServer(rc.Role):
     async def fetch(self, client: int, size: int | None, seed: int, max_size: int | None = None) -> ShardReply:
         """Return a shard for the client with this index, sampled with `seed`."""
         samples = await self.compute(self._pack, client, size, seed, max_size, cost=0)
-        self.log(shard_bytes=size_bytes(samples))
+        # The name is not counted: it is no part of the samples, and its default is never sent.
+        counted = (samples.x, samples.y, samples.classes) if isinstance(samples, ArrayShard) else samples
+        self.log(shard_bytes=size_bytes(counted))
         return ShardReply(samples, self._pool.count_available(client))
 
     def _pack(self, client: int, size: int | None, seed: int, max_size: int | None) -> ArrayShard | ItemShard:
