@@ -98,6 +98,12 @@ SHORTER = {
 }
 """Periods that a few rounds can reach."""
 
+COUNTS = (
+    *("batch_size", "batches", "clients", "clock", "failures", "first_batch", "jobs", "shard_bytes", "shard_size"),
+    *("stale_batches", "staleness", "test_failures", "tier", "trained", "version"),
+)
+"""Metrics that are whole numbers, and so can be compared on a machine that rounds differently."""
+
 
 def make_net():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.Tanh(), nn.Linear(8, 10))
@@ -210,11 +216,14 @@ def summarize(history):
 def find_differences(found, expected, *, tolerance=2e-3):
     """Return the fields that differ. On a machine that rounds differently, only some are compared, approximately."""
     if found["fingerprint"] != expected["fingerprint"]:
+        # Rounding can change the size of an encoded message, as in FedAT, and with it the order of events.
+        counts = COUNTS if found["bytes"] == expected["bytes"] else ()
         expected = {
             "projections": pytest.approx(expected["projections"], abs=tolerance),
             "accuracy": pytest.approx(expected["accuracy"], abs=0.05),
             "epsilon": pytest.approx(expected["epsilon"], abs=1e-3),
             **{name: found.get(name, "a value") for name in expected if name.startswith("metric ")},
+            **{name: value for name, value in expected.items() if name.removeprefix("metric ") in counts},
         }
     return {name: f"{found.get(name)}, was {value}" for name, value in expected.items() if found.get(name) != value}
 

@@ -23,7 +23,13 @@ def test_whole_demo(name):
     assert not differences, "\n".join(f"{name}: {text}" for name, text in differences.items())
 
 
+@pytest.mark.parametrize("metric", ["shard_bytes", "trained", "staleness"])
+def test_a_changed_count_is_found_on_a_machine_that_rounds_differently(metric):
+    expected = RESULTS["hermes+plain"]
+    found = expected | {"fingerprint": "other", "metric loss": "other", f"metric {metric}": "other"}
+    assert list(find_differences(found, expected)) == [f"metric {metric}"]
+
+
 def test_the_sizes_of_shards_are_the_recorded_ones_on_every_machine():
-    """Sizes do not depend on rounding, but `find_differences` skips them on a machine that rounds differently."""
     metrics = run_case("hermes+plain").metrics
     assert {metric.values["shard_bytes"] for metric in metrics if "shard_bytes" in metric.values} == {12_736}
