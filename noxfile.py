@@ -32,6 +32,7 @@ BENCHMARKS = {
     "rounds": "benchmarks/round_overhead.py",
     "training": "benchmarks/local_training.py",
     "scale": "benchmarks/simulation_scale.py",
+    "clients": "benchmarks/many_clients.py",
     "moving": "benchmarks/moving.py",
 }
 SMOKE_TESTS = (
@@ -251,8 +252,8 @@ def bench(session: nox.Session) -> None:
     """Measure rolecall beside RoleML, xoscar and bare transports; `nox -s bench -- remote --quick` for a look.
 
     `local` (messages within a node), `remote` (between processes), `beside` (small calls beside a tensor), `rounds`
-    (what federated averaging costs beside the training), `training` (what training costs beside a plain loop) and
-    `scale` (how many simulated nodes) name what to measure; the default is all.
+    (what federated averaging costs beside the training), `training` (what training costs beside a plain loop),
+    `scale` (how many simulated nodes) and `clients` (1,000 that all train) name what to measure; the default is all.
     """
     environment = Environment(session, "bench")
     environment.install("--editable", ".[torch]", *PEERS, pins="benchmarks/constraints.txt")
