@@ -32,7 +32,6 @@ import copy
 import itertools
 import json
 import math
-import resource
 import statistics
 import subprocess
 import sys
@@ -43,6 +42,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
+from harness import peak_memory_mb
 from rich.console import Console
 
 NODES, HIDDEN, BATCH_SIZE, LR = 16, 1000, 8, 0.1
@@ -198,11 +198,6 @@ def peers_memory(rounds: int) -> dict[str, float]:
     rc.run_sync(dpsgd.app(module, shares, topology="ring", test=test, **options))
     model_mb = sum(parameter.nbytes for parameter in module.parameters()) / 1e6
     return {"model": model_mb, "before": before_mb, "peak": peak_memory_mb()}
-
-
-def peak_memory_mb() -> float:
-    """Return the largest resident memory that this process has had; macOS counts it in bytes, Linux in KiB."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024) / 1e6
 
 
 def clients(rounds: int, ended: Callable[[], None]) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import resource
 import sys
 import time
 
+from harness import peak_memory_mb
 from rich.console import Console
 
 import rolecall as rc
@@ -31,7 +31,7 @@ def main() -> int:
     began_s = time.perf_counter()
     history = rc.run_sync(app, engine="sim")
     took_s = time.perf_counter() - began_s
-    peak_mb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6
+    peak_mb = peak_memory_mb()
     Console(highlight=False, soft_wrap=True).print(
         f"{clients:,} clients, {rounds} rounds: {took_s:.1f} s (at most {WALL_S}), "
         f"{peak_mb:,.0f} MB (at most {MEMORY_MB:,}), accuracy {history.last('accuracy'):.3f}"

@@ -23,7 +23,6 @@ from __future__ import annotations
 import argparse
 import importlib
 import json
-import resource
 import statistics
 import subprocess
 import sys
@@ -33,6 +32,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from harness import peak_memory_mb
 from torch.nn.functional import cross_entropy
 from workloads import LR, TESTED, Work, Workload, train
 
@@ -155,7 +155,7 @@ def take_turn(side: str, work: Work) -> None:
     began_s = time.perf_counter()
     loss = peer(load) if peer else run_rolecall(load, side)
     took_s = time.perf_counter() - began_s
-    peak_mb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024) / 1e6
+    peak_mb = peak_memory_mb()
     sys.stdout.write(json.dumps([took_s, peak_mb, loss]) + "\n")
 
 
