@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 from collections.abc import Sequence
 from typing import ClassVar, Final, Literal, TypeAlias, get_args
@@ -29,6 +30,7 @@ class TransformContext:
         samples: the number of samples behind the change.
         is_gradient: whether the change is a gradient, which points against the direction of the step.
         state: `Tensors` and numbers that the transform keeps for this stage on this role. They are checkpointed.
+            If both a change and the state after it hold NaN or infinite values, the earlier state is kept.
         rng: a generator that depends only on the run's seed, the stage, the client, the round and the receiver.
     """
 
@@ -115,6 +117,19 @@ class Scale(_Attack):
 def is_same_client(chosen: str | int, node: str) -> bool:
     """Return whether a name or a number stands for a node such as "client3"."""
     return chosen == node or (not isinstance(chosen, str) and node[len(node.rstrip("0123456789")) :] == str(chosen))
+
+
+def name_chosen_clients(transform: Transform, names: Sequence[str]) -> Transform:
+    """Return a packaged attack with each number replaced by the name at that position; other transforms as they are."""
+    if not isinstance(transform, _Attack) or not names:
+        return transform
+    named, by_number = copy.copy(transform), dict(enumerate(names, 1))
+    for chosen in transform.clients:
+        if not isinstance(chosen, str) and chosen not in by_number:
+            hint = f"Give a site's name, or its position in clients=, from 1 to {len(names)}"
+            raise ConfigError("transforms", f"there is no client {chosen!r}", hint=hint)
+    named.clients = [chosen if isinstance(chosen, str) else by_number[chosen] for chosen in transform.clients]
+    return named
 
 
 def list_chosen_clients(transforms: Sequence[Transform]) -> list[str | int]:

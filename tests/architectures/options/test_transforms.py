@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import inspect
+import math
 import re
 
 import numpy as np
 import pytest
+import torch
 
 import rolecall as rc
-from rolecall.architectures import asp, dpsgd, fedavg, fedbuff
+from rolecall.architectures import asp, dpsgd, fedavg, fedbuff, ps
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import ClipNorm, FedAvgM, Median, Scale, SignFlip, Transform, Update
+from rolecall.learn import ClipNorm, FedAvgM, Median, Objective, Scale, SignFlip, TorchModel, Transform, Update
 from tests.architectures.references import serial
 from tests.architectures.small import MODEL, SEED, nodes, shares, start
 
@@ -216,3 +218,50 @@ def test_a_default_that_a_subclass_assigns_replaces_the_builders():
 def test_a_keyword_without_meaning_is_refused_with_any_value(given):
     with pytest.raises(ConfigError, match="asp does not take"):
         asp.app(MODEL, shares(2), **given)
+
+
+class BadRound(Objective):
+    def penalty(self, net, inputs, outputs, context):
+        return outputs.sum() * (math.nan if context.round == 2 else 0.0)
+
+
+class SumsNorms(Transform):
+    def on_client(self, change, context):
+        context.state["norms"] = context.state.get("norms", 0.0) + change.norm()
+        return change * (1 / context.state["norms"])
+
+
+class SkipsBadRound(Transform):
+    inner: Transform
+
+    def on_client(self, change, context):
+        return change if context.round == 2 else self.inner.on_client(change, context)
+
+
+@pytest.mark.parametrize("transform", [Smooth("on_client"), SumsNorms()], ids=["tensors", "number"])
+@pytest.mark.parametrize(
+    ("module", "options"), [(fedavg, {}), (fedavg, {"secure": "secagg"}), (ps, {}), (fedbuff, {"buffer_size": 2})]
+)
+def test_a_bad_batch_does_not_spoil_the_state_of_a_transform(module, options, transform):
+    def run_with(each):
+        model = TorchModel(lambda: torch.nn.Linear(serial.INPUTS, serial.CLASSES).double())
+        common = {"rounds": 6, "quorum": 0, "objective": BadRound(), "seed": SEED}
+        return run(module.app(model, shares(4), transforms=[each], **common, **options))
+
+    found = run_with(transform)
+    assert {each.values["round"] for each in found.metrics if "left_out" in each.values} in ({2}, {2, 3})
+    assert found.digest == run_with(SkipsBadRound(transform)).digest
+
+
+@pytest.mark.parametrize("names", [["eu1", "eu2", "us1", "us2"], ["h4", "h3", "h2", "h1"], ["d", "c", "b", "a"]])
+def test_an_attack_by_number_chooses_a_named_site_by_its_position(names):
+    attack = SignFlip([1, names[3]])
+    by_name = run(build(clients=names, transforms=[SignFlip([names[0], names[3]])]))
+    assert run(build(clients=names, transforms=[attack])).digest == by_name.digest
+    assert attack.clients == [1, names[3]]
+
+
+@pytest.mark.parametrize("number", [0, 5, -1])
+def test_a_number_beyond_the_named_sites_is_refused(number):
+    with pytest.raises(ConfigError, match=f"there is no client {number}"):
+        build(clients=["h0", "h5", "h6", "h7"], transforms=[SignFlip([number])])

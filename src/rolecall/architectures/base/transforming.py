@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any, TypeVar
 
 import msgspec
@@ -46,13 +47,19 @@ class Transforming(rc.Extension):
             found: object = getattr(transform, stage)(change, TransformContext(state=state, rng=rng, **known))
             if not isinstance(found, Tensors):
                 raise CallerError(f"{where} returned a {type(found).__name__}. Return the change as rc.Tensors.")
-            change = found.of_spec(change.spec, where)
+            given, change = change, found.of_spec(change.spec, where)
             if odd := [name for name, value in state.items() if not isinstance(value, Tensors | int | float)]:
                 raise CallerError(f"{where}: context.state[{odd[0]!r}] cannot be kept. Store rc.Tensors or a number.")
+            if state and not given.isfinite() and not all(map(_is_finite, state.values())):
+                continue  # one bad batch must not spoil all later rounds
             if state or key in kept.tensors:
                 kept.tensors[key] = {name: value for name, value in state.items() if isinstance(value, Tensors)}
                 kept.numbers[key] = {name: value for name, value in state.items() if not isinstance(value, Tensors)}
         return change
+
+
+def _is_finite(value: Tensors | float) -> bool:
+    return value.isfinite() if isinstance(value, Tensors) else math.isfinite(value)
 
 
 def has_transforms(role: rc.Role, stage: Stage) -> bool:

@@ -21,7 +21,15 @@ from rolecall.learn import Trainable
 from rolecall.learn.codecs.text import build as build_from_text
 from rolecall.learn.objective_settings import apply_settings, read_objectives, read_settings
 from rolecall.learn.objectives import Objective, check_methods, require_support
-from rolecall.learn.transforms import ClipNorm, Scale, SignFlip, Transform, is_same_client, list_chosen_clients
+from rolecall.learn.transforms import (
+    ClipNorm,
+    Scale,
+    SignFlip,
+    Transform,
+    is_same_client,
+    list_chosen_clients,
+    name_chosen_clients,
+)
 
 _TRANSFORMS: Final = {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale}
 
@@ -48,7 +56,7 @@ def with_seams(build: Build, app: rc.App, trainers: str) -> rc.App:
             settings = [{name: f"${{{prefixes[index]}.{name}}}" for name in own} for index, own in groups.items()]
             element = rc.ElementSpec(factory=apply_settings, options={"objectives": objectives, "settings": settings})
         app = _with_objectives(build, app, trainers, objectives, local_objective=element)
-    return _with_transforms(app, build.get("transforms") or ())
+    return _with_transforms(app, build.get("transforms") or (), build.sites.names if build.sites else ())
 
 
 def with_algorithm_objective(
@@ -83,11 +91,11 @@ def _with_objectives(
     return with_fields(app, roles=roles)
 
 
-def _with_transforms(app: rc.App, given: object) -> rc.App:
+def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App:
     """Give the transforms to each role whose class lists one of their stages in `transform_stages`."""
     items = cast("Sequence[object]", given if isinstance(given, list | tuple) else [given])
     items = [build_from_text(each, "transforms", _TRANSFORMS, {}) if isinstance(each, str) else each for each in items]
-    transforms = [each for each in items if isinstance(each, Transform)]
+    transforms = [name_chosen_clients(each, sites) for each in items if isinstance(each, Transform)]
     if others := [instance("transforms", each) for each in items if not isinstance(each, Transform)]:
         hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
         raise ConfigError("transforms", f"found {show(others[0])}", hint=hint)
