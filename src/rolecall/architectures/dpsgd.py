@@ -46,6 +46,7 @@ from rolecall.architectures.base.peers.sharing import (
 )
 from rolecall.architectures.base.privacy.building import AnySecure
 from rolecall.architectures.base.privacy.secure_peers import NeighbourSum, check_mixing, holds_plain_model
+from rolecall.architectures.base.tolerance import warn_once
 from rolecall.architectures.base.transforming import has_transforms
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
@@ -192,9 +193,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
 
     def _report_unmixed(self, round: int, kind: str, why: object) -> None:
         self.log(round=round + 1, unmixed=True)
-        if (self.id, kind) not in self._warned:
-            self.logger.warning("does not mix in round %d: %s", round + 1, why)
-            self._warned |= {(self.id, kind)}
+        warn_once(self, kind, "does not mix in round %d: %s", round + 1, why)
 
 
 class AdaptThenCombine(DPSGDNode):

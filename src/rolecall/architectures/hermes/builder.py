@@ -10,7 +10,7 @@ from msgspec import UNSET, structs
 import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.architectures import keywords
-from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.architecture import Build, extend_role
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.families.elements import AnyData, AnyDataset, AnyModel, validated_shard
 from rolecall.architectures.base.families.rounds import clients_test
@@ -89,7 +89,7 @@ def _assemble(build: Build) -> rc.App:
             del elements["data"]
     elif not build["prefetch"]:
         warn_of_no_effect("hermes", "prefetch=False", "there is no data server", "Remove it, or give data_server=True")
-    server = structs.replace(server, elements={**server.elements, **allocator, "validation_data": validating})
+    server = extend_role(server, **allocator, validation_data=validating)
     app = connect_workers(build, server, structs.replace(worker, elements=elements), workload, **beside)
     clients = build.sites.pattern if build.sites else f"client[1-{workload.clients}]"
     sources = {clients: {"data_servers": ["server/data"] if beside else []}}

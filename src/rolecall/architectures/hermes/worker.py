@@ -12,6 +12,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.host import measure_free_memory, merging
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
+from rolecall.architectures.base.tolerance import warn_once
 from rolecall.architectures.base.transforming import has_transforms
 from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad
 from rolecall.architectures.hermes.data import VALIDATION, DataServer, SamplePool, ShardReply, split_validation
@@ -85,7 +86,6 @@ class HermesWorker(
     _fetching: TaskHandle[ShardReply, None] | None = None
     _capacity: int | None = None
     _is_warm = False
-    _has_warned = False
 
     pushes = "model"
     shard_size: int | None = rc.option(
@@ -151,10 +151,9 @@ class HermesWorker(
         return (await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)).loss
 
     def _ask_gate(self, loss: float) -> bool:
-        if not math.isfinite(loss) and not self._has_warned:
+        if not math.isfinite(loss):
             text = "the held-out loss is %s, so the gate stays closed. Let evaluate= return a loss, or give gate=False."
-            self.logger.warning(text, loss)
-            self._has_warned = True
+            warn_once(self, None, text, loss)
         is_open, self.hermes.gate = self.push_gate.decide(self.hermes.gate, loss)
         return is_open
 

@@ -10,7 +10,7 @@ from functools import cached_property
 from numbers import Integral, Real
 from typing import Any, Final, TypeVar, cast
 
-from msgspec import UNSET
+from msgspec import UNSET, structs
 
 import rolecall as rc
 from rolecall.app import importing
@@ -283,6 +283,11 @@ class Build:
 def role_class(role: Any) -> Any:
     """Return the class of a role that a builder was given: a class, its name, or a `RoleSpec`."""
     return importing.load(role.class_ if isinstance(role, rc.RoleSpec) else role, "role", ())
+
+
+def extend_role(role: rc.RoleSpec, /, *extensions: type[rc.Role], **elements: rc.ElementSpec) -> rc.RoleSpec:
+    """Return a role with more extensions and elements."""
+    return structs.replace(role, elements={**role.elements, **elements}, extensions=[*role.extensions, *extensions])
 
 
 def _check_keyword(builder: str, name: str, declared: Option, value: object) -> None:

@@ -14,7 +14,7 @@ from rolecall.app.hardware import Devices, Networks, with_hardware
 from rolecall.app.name_patterns import require_unnumbered
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.building.architecture import ROLE_KINDS, Build, role_class
+from rolecall.architectures.base.building.architecture import ROLE_KINDS, Build, extend_role, role_class
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.families.elements import AnyRole, AnyTest, instance, show
@@ -135,7 +135,7 @@ def _with_test_every(build: Build, app: rc.App) -> rc.App:
         if test_every == 1:
             return spec
         element = rc.ElementSpec(factory=make_test_interval, options=parameters.refer(test_every=test_every))
-        return structs.replace(spec, elements={**spec.elements, "test_interval": element})
+        return extend_role(spec, test_interval=element)
 
     roles = {key: {name: change(spec) for name, spec in specs.items()} for key, specs in app.roles.items()}
     return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
@@ -156,5 +156,4 @@ def with_early_stopping(build: Build, role: rc.RoleSpec, stopper: type[rc.Role])
         element = rc.ElementSpec(EarlyStopping, options={name: f"${{early_stopping.{name}}}" for name in values})
     else:
         element = rc.ElementSpec(value=rule)
-    elements = {**role.elements, "early_stopping": element}
-    return structs.replace(role, elements=elements, extensions=[*role.extensions, stopper])
+    return extend_role(role, stopper, early_stopping=element)

@@ -6,10 +6,8 @@ import logging
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from msgspec import structs
-
 import rolecall as rc
-from rolecall.architectures.base.building.architecture import Architecture, Build, role_class
+from rolecall.architectures.base.building.architecture import Architecture, Build, extend_role, role_class
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
 from rolecall.architectures.base.families.elements import (
@@ -87,7 +85,7 @@ def make_coordinator(
     role = _with_validation(build, role, workload.data, in_tree=in_tree)
     if in_tree and clients_test(role):
         limits = rc.ElementSpec(factory=limit_tests, options=build.refer("quorum", "deadline_s"))
-        role = structs.replace(role, elements={**role.elements, "test_limits": limits})
+        role = extend_role(role, test_limits=limits)
     return with_early_stopping(build, role, EarlyStopper)
 
 
@@ -116,7 +114,7 @@ def _with_validation(build: Build, role: rc.RoleSpec, share: rc.ElementSpec, *, 
                 logger.warning("trainer: held-out data is not used for testing; add the extension LocalTester")
             return role
     flat = OnDemandValidator if known_data(share) is None else ClientValidator
-    return structs.replace(role, extensions=[*role.extensions, LeafValidator if in_tree else flat])
+    return extend_role(role, LeafValidator if in_tree else flat)
 
 
 def clients_test(coordinator: rc.RoleSpec) -> bool:

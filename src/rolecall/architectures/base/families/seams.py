@@ -10,7 +10,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.app.spec import with_fields
-from rolecall.architectures.base.building.architecture import Build, role_class
+from rolecall.architectures.base.building.architecture import Build, extend_role, role_class
 from rolecall.architectures.base.families.elements import instance, show
 from rolecall.architectures.base.training.local import Minimizing
 from rolecall.architectures.base.transforming import Transforming
@@ -115,8 +115,7 @@ def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App
         if wanted.keys().isdisjoint(own):
             return spec
         applied.update(own)
-        elements = {**spec.elements, "update_transforms": rc.ElementSpec(value=transforms)}
-        return structs.replace(spec, elements=elements, extensions=[*spec.extensions, Transforming])
+        return extend_role(spec, Transforming, update_transforms=rc.ElementSpec(value=transforms))
 
     roles = {nodes: {name: extend(nodes, spec) for name, spec in specs.items()} for nodes, specs in app.roles.items()}
     for stage in wanted.keys() - applied:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, TypeAlias
 
-from msgspec import UNSET, structs
+from msgspec import UNSET
 
 import rolecall as rc
 from rolecall.app.spec import with_fields
-from rolecall.architectures.base.building.architecture import role_class
+from rolecall.architectures.base.building.architecture import extend_role, role_class
 from rolecall.architectures.base.building.needs import check_combination
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.privacy.rounds import PrivateRounds, PrivateTraining, SecretSampling
@@ -48,12 +47,13 @@ def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy =
         "secure": rc.ElementSpec(factory=make_secure, options=_refer(parameters, "secure", secure)),
         "privacy": rc.ElementSpec(factory=make_privacy, options=_refer(parameters, "privacy", privacy)),
     }
-    server["coordinator"] = _extend(server["coordinator"], elements, PrivateRounds)
-    server["selector"] = _extend(server["selector"], elements, SecretSampling)
+    server["coordinator"] = extend_role(server["coordinator"], PrivateRounds, **elements)
+    server["selector"] = extend_role(server["selector"], SecretSampling, **elements)
     roles = {**app.roles, "server": server}
     for node, specs in app.roles.items():
         if "trainer" in specs:
-            roles[node] = {**specs, "trainer": _extend(specs["trainer"], elements, SecureTraining, PrivateTraining)}
+            trainer = extend_role(specs["trainer"], SecureTraining, PrivateTraining, **elements)
+            roles[node] = {**specs, "trainer": trainer}
     return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})
 
 
@@ -79,7 +79,3 @@ def _refer(
     parameters: BuilderParameters, name: str, given: SecureSum | CentralDP | LocalDP | None
 ) -> dict[str, object]:
     return {"given": parameters.refer(**{name: to_text(given)})[name]}
-
-
-def _extend(role: rc.RoleSpec, elements: Mapping[str, rc.ElementSpec], *extensions: type[rc.Role]) -> rc.RoleSpec:
-    return structs.replace(role, elements={**role.elements, **elements}, extensions=[*role.extensions, *extensions])

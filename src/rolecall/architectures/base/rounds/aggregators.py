@@ -15,7 +15,7 @@ from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, warn_once
 from rolecall.architectures.base.training.trainers import Learner
 from rolecall.architectures.base.transforming import require_transformed, transform_change, transform_result
 from rolecall.core.annotations import members_of
@@ -56,7 +56,6 @@ class _Combiner(rc.Role):
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_result",)
     _round = 0
     _read_elements: frozenset[str] = frozenset()
-    _warned_tolerances: frozenset[int] = frozenset()
 
     @rc.service
     async def begin_round(self, round: int, model: str = "") -> None:
@@ -90,10 +89,10 @@ class _Combiner(rc.Role):
             hint = "Select more clients in each round, or set quorum=0 to skip such rounds"
             raise rc.errors.QuorumMissed(where, needed, count, {}, hint=hint)
         before, now = count_tolerated(rule, expected), count_tolerated(adapted, count)
-        if now < before and now not in self._warned_tolerances:
-            self._warned_tolerances |= {now}
+        if now < before:
             text = "%s got %d of %d updates, which lowers the faulty ones that it tolerates from %d to %s. %s."
-            self.logger.warning(text, name, count, expected, before, now or "none", "Select more clients in each round")
+            hint = "Select more clients in each round"
+            warn_once(self, now, text, name, count, expected, before, now or "none", hint)
         return adapted
 
 

@@ -11,6 +11,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.app.spec import with_fields
+from rolecall.architectures.base.building.architecture import extend_role
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.encoding import (
     CodecRole,
@@ -269,10 +270,7 @@ def with_codecs(
 
     def extend(name: str, spec: rc.RoleSpec) -> rc.RoleSpec:
         added = [kind for prefix, kind in kinds.items() if name.startswith(prefix)]
-        if not added:
-            return spec
-        extended = [*spec.extensions, *filter(None, added)]
-        return structs.replace(spec, elements={**spec.elements, **elements}, extensions=extended)
+        return extend_role(spec, *filter(None, added), **elements) if added else spec
 
     roles = {key: {name: extend(name, spec) for name, spec in specs.items()} for key, specs in app.roles.items()}
     return with_fields(app, roles=roles, parameters={**app.parameters, **parameters.values})

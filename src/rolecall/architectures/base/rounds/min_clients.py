@@ -7,10 +7,9 @@ from numbers import Integral
 
 import anyio
 import msgspec
-from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.architecture import Build, extend_role
 from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.core.errors import ConfigError, TooFewClients
 from rolecall.core.groups import Within
@@ -117,5 +116,4 @@ def with_min_clients(build: Build, role: rc.RoleSpec, clients: int, guard: type[
     given = build.refer("min_clients", "min_clients_wait_s")
     options = {"min_clients": given["min_clients"], "of": clients, "wait_s": given["min_clients_wait_s"]}
     element = rc.ElementSpec(factory=make_client_minimum, options=options)
-    elements = {**role.elements, "client_minimum": element}
-    return structs.replace(role, elements=elements, extensions=[*role.extensions, guard])
+    return extend_role(role, guard, client_minimum=element)

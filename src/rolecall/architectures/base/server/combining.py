@@ -13,6 +13,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
+from rolecall.architectures.base.tolerance import warn_once
 from rolecall.architectures.base.transforming import transform_change
 from rolecall.core.errors import ConfigError, QuorumMissed
 from rolecall.core.options import added_later, with_default
@@ -28,7 +29,6 @@ _SHUFFLED: Final = 1_000
 class SamplingServer(ParameterServer):
     """Base class of servers that keep only a `fraction` of their workers busy, and draw the next one at random."""
 
-    _warned_counts: frozenset[int] = frozenset()
     _given_fraction = 1.0
 
     fraction: float = added_later(with_default(options.FRACTION, 1.0, "the share of the clients that train at a time"))
@@ -60,11 +60,9 @@ class SamplingServer(ParameterServer):
         if adapted is None and self.quorum:
             where = f"{self.id}: {name} does not tolerate {expected - count} failed clients"
             raise QuorumMissed(where, needed, count, {}, hint="Add clients, or set quorum=0 to skip such steps")
-        is_weaker = adapted is None or count_tolerated(adapted, count) < count_tolerated(rule, expected)
-        if is_weaker and count not in self._warned_counts:
-            self._warned_counts |= {count}
+        if adapted is None or count_tolerated(adapted, count) < count_tolerated(rule, expected):
             effect = "such steps are skipped" if adapted is None else "it tolerates fewer faulty ones"
-            self.logger.warning("%s got %d of %d updates, so %s.", name, count, expected, effect)
+            warn_once(self, count, "%s got %d of %d updates, so %s.", name, count, expected, effect)
         if adapted is None:
             return None
         return (await self.compute(adapted, updates)).of_spec(updates[0].params.spec, f"the result of {name}")

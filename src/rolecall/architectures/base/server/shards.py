@@ -16,6 +16,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall import learn
 from rolecall.app.spec import with_fields
+from rolecall.architectures.base.building.architecture import extend_role
 from rolecall.architectures.base.encoding import join_tensors
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import derive_deadline
@@ -316,7 +317,7 @@ def with_shards(app: rc.App, shards: int, clients: str = "client*") -> rc.App:
     roles: dict[str, dict[str, rc.RoleSpec]] = {}
     for key, specs in app.roles.items():
         added = ShardCoordinator if key == "server" else ShardClient
-        roles[key] = {name: structs.replace(spec, extensions=[*spec.extensions, added]) for name, spec in specs.items()}
+        roles[key] = {name: extend_role(spec, added) for name, spec in specs.items()}
     roles[nodes] = {"shard": rc.RoleSpec(ParameterShard, elements={"model": model})}
     to_shards = {"shards": "shard*/shard"}
     relationships = {**app.relationships, "server": {**app.relationships["server"], **to_shards}, clients: to_shards}

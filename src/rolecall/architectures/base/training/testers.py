@@ -14,7 +14,7 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.tolerance import RoundHooks, answered
+from rolecall.architectures.base.tolerance import RoundHooks, answered, warn_once
 from rolecall.architectures.base.training.trainers import GradientTrainer, LocalTester, TrainingReport, Worker
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.groups import Within
@@ -160,9 +160,7 @@ class ClientTester(PeriodicTests):
             return {}
         pooled, problems = await self.compute(pool_metrics, model, scores, cost=0)
         for name, problem in problems.items():
-            if (key := (self.id, f"pooled_{name}")) not in self._warned:
-                self.logger.warning("round %d has no pooled_%s: %s", round, name, problem)
-                self._warned |= {key}
+            warn_once(self, name, "round %d has no pooled_%s: %s", round, name, problem)
         return pooled
 
     async def _collect_scores(
@@ -250,9 +248,8 @@ class HeldOutTester(RoundHooks):
                 undefined = odd_metrics(score)  # one NaN would make the mean over the nodes NaN
                 values = {f"client_{name}": value for name, value in numbers(score).items() if name not in undefined}
                 self.log(**values, round=round)
-            elif (self.id, "evaluate") not in self._warned:
-                self.logger.warning("its held-out data is not used for testing: the model has no method `evaluate`")
-                self._warned |= {(self.id, "evaluate")}
+            else:
+                warn_once(self, None, "its held-out data is not used for testing: the model has no method `evaluate`")
         await super().after_round(round, params)
 
 
