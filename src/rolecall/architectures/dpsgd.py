@@ -21,7 +21,7 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, instance
 from rolecall.architectures.base.families.peers import PEERS, Related, TrainingSettings, assemble_peers, peers_app
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.changing_graphs import (
     AnyTopology,
@@ -46,7 +46,6 @@ from rolecall.architectures.base.peers.sharing import (
 )
 from rolecall.architectures.base.privacy.building import AnySecure
 from rolecall.architectures.base.privacy.secure_peers import NeighbourSum, check_mixing, holds_plain_model
-from rolecall.architectures.base.tolerance import warn_once
 from rolecall.architectures.base.transforming import has_transforms
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable

@@ -265,3 +265,38 @@ def test_an_attack_by_number_chooses_a_named_site_by_its_position(names):
 def test_a_number_beyond_the_named_sites_is_refused(number):
     with pytest.raises(ConfigError, match=f"there is no client {number}"):
         build(clients=["h0", "h5", "h6", "h7"], transforms=[SignFlip([number])])
+
+
+@pytest.mark.parametrize("stage", ["on_client", "on_server", "on_result"])
+def test_a_transform_keeps_its_state_when_a_resumed_run_has_another_before_it(stage, tmp_path, caplog):
+    twice = [Smooth(stage), Smooth(stage)]
+    run(build(2, transforms=twice), checkpoints=tmp_path)
+    resumed = run(build(4, transforms=[ClipNorm(1e9, on=stage[3:]), *twice]), resume=tmp_path)
+    np.testing.assert_array_equal(resumed.final.flat, run(build(4, transforms=twice)).final.flat)
+    assert "context.state" not in caplog.text
+
+
+class Renamed(Smooth): ...
+
+
+def test_a_resumed_run_warns_of_a_state_that_no_transform_takes(tmp_path, caplog):
+    run(build(2, transforms=[Smooth("on_result")]), checkpoints=tmp_path)
+    run(build(4, transforms=[Renamed("on_result")]), resume=tmp_path)
+    assert caplog.text.count("the saved context.state of Smooth") == 1
+
+
+class Keeps(Transform):
+    value: object
+
+    def on_result(self, change, context):
+        if context.round == 1:
+            context.state["value"] = self.value
+        else:
+            assert repr(context.state["value"]) == repr(np.asarray(self.value).item())
+        return change
+
+
+@pytest.mark.parametrize("value", [3, True, 2.0, np.float64(0.5), np.float32(0.5), np.int64(3)], ids=repr)
+def test_a_number_in_the_state_keeps_its_type_after_a_resume(value, tmp_path):
+    run(build(1, transforms=[Keeps(value)]), checkpoints=tmp_path)
+    assert run(build(2, transforms=[Keeps(value)]), resume=tmp_path).resumed_round == 1

@@ -33,6 +33,13 @@ def _get_host(role: rc.Role) -> Any:
     return role._host  # pyright: ignore[reportPrivateUsage]
 
 
+def warn_once(role: rc.Role, key: object, text: str, *args: object) -> None:
+    """Log a warning, unless the role has logged one with this `text` and `key`."""
+    if (text, key) not in (seen := vars(role).setdefault("_warned_once", set())):
+        seen.add((text, key))
+        role.logger.warning(text, *args)
+
+
 def warn_of_lost_state(role: rc.Role, has_state: object) -> None:
     """Warn once if a client that keeps state between rounds has been restarted without it."""
     node = _get_host(role).node

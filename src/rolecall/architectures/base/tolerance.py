@@ -296,13 +296,6 @@ class Tolerant(rc.Role):
             load_adapter("services:fail_if_set")(self, failures)
 
 
-def warn_once(role: rc.Role, key: object, text: str, *args: object) -> None:
-    """Log a warning, unless the role has logged one with this `text` and `key`."""
-    if (text, key) not in (seen := vars(role).setdefault("_warned_once", set())):
-        seen.add((text, key))
-        role.logger.warning(text, *args)
-
-
 def without_waiting(group: rc.Group[Member], late: Late = "ignore") -> rc.Group[Member]:
     """Return the group for calls that are sent and run to their end, while the caller continues."""
     return group.within(quorum=0, deadline_s=0.001, late=late)  # a deadline must be positive

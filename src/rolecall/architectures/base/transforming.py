@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from typing import Any, TypeVar
 
 import msgspec
+import numpy as np
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_once
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
@@ -23,7 +25,7 @@ class TransformState(msgspec.Struct):
 
     params: None = None
     tensors: dict[str, dict[str, Tensors]] = {}
-    numbers: dict[str, dict[str, float]] = {}
+    numbers: dict[str, dict[str, bool | int | float]] = {}
 
 
 class Transforming(rc.Extension):
@@ -37,17 +39,16 @@ class Transforming(rc.Extension):
         kept = self.transform_state
         # A role that trains several models names that of each client, or of the result (None), to keep them apart.
         model = getattr(self, "_transformed_models", {}).get(known["client"], "")
-        for number, transform in enumerate(self.update_transforms):
-            if stage not in transform.list_stages():
-                continue
-            key, where = f"{number}{model} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
+        for label, (number, transform) in self._label_transforms(stage).items():
+            key, where = f"{label} {model} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
             state: dict[str, Any] = {**kept.tensors.get(key, {}), **kept.numbers.get(key, {})}
             draw = self.common_rng if stage == "on_result" else self.rng  # the members of a group share one result
-            rng = draw(f"transform {key} {known['client']}", step)
+            rng = draw(f"transform {number}{model} {stage} {known['client']}", step)
             found: object = getattr(transform, stage)(change, TransformContext(state=state, rng=rng, **known))
             if not isinstance(found, Tensors):
                 raise CallerError(f"{where} returned a {type(found).__name__}. Return the change as rc.Tensors.")
             given, change = change, found.of_spec(change.spec, where)
+            state = {name: value.item() if isinstance(value, np.generic) else value for name, value in state.items()}
             if odd := [name for name, value in state.items() if not isinstance(value, Tensors | int | float)]:
                 raise CallerError(f"{where}: context.state[{odd[0]!r}] cannot be kept. Store rc.Tensors or a number.")
             if state and not given.isfinite() and not all(map(_is_finite, state.values())):
@@ -56,6 +57,19 @@ class Transforming(rc.Extension):
                 kept.tensors[key] = {name: value for name, value in state.items() if isinstance(value, Tensors)}
                 kept.numbers[key] = {name: value for name, value in state.items() if not isinstance(value, Tensors)}
         return change
+
+    def _label_transforms(self, stage: Stage) -> dict[str, tuple[int, Transform]]:
+        """Return the transforms of a stage with their positions, by a label that outlasts the addition of others."""
+        found: dict[str, tuple[int, Transform]] = {}
+        counts = Counter[str]()
+        for number, transform in enumerate(self.update_transforms):
+            if stage in transform.list_stages():
+                counts[name := type(transform).__name__] += 1
+                found[f"{name}#{counts[name]}"] = number, transform
+        for key in list(self.transform_state.tensors):
+            if key.endswith(stage) and (label := key.partition(" ")[0]) not in found:
+                warn_once(self, label, "the saved context.state of %s is not used: transforms= has changed", label)
+        return found
 
 
 def _is_finite(value: Tensors | float) -> bool:

@@ -10,9 +10,8 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.host import measure_free_memory, merging
+from rolecall.architectures.base.host import measure_free_memory, merging, warn_once
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
-from rolecall.architectures.base.tolerance import warn_once
 from rolecall.architectures.base.transforming import has_transforms
 from rolecall.architectures.hermes.allocation import RoundTiming, WorkerLoad
 from rolecall.architectures.hermes.data import VALIDATION, DataServer, SamplePool, ShardReply, split_validation

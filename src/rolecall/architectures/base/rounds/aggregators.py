@@ -13,9 +13,9 @@ from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, warn_once
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS
 from rolecall.architectures.base.training.trainers import Learner
 from rolecall.architectures.base.transforming import require_transformed, transform_change, transform_result
 from rolecall.core.annotations import members_of

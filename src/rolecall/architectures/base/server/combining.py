@@ -10,10 +10,9 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.base.tolerance import warn_once
 from rolecall.architectures.base.transforming import transform_change
 from rolecall.core.errors import ConfigError, QuorumMissed
 from rolecall.core.options import added_later, with_default

@@ -14,7 +14,8 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.tolerance import RoundHooks, answered, warn_once
+from rolecall.architectures.base.host import warn_once
+from rolecall.architectures.base.tolerance import RoundHooks, answered
 from rolecall.architectures.base.training.trainers import GradientTrainer, LocalTester, TrainingReport, Worker
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.groups import Within
