@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import logging
 import re
 from collections.abc import Callable
 from typing import Any
@@ -16,8 +18,12 @@ from rolecall.app.resolution import checked_alone, final_role
 from rolecall.app.spec import App, OnFailure, RoleSpec, SourceMap, with_fields
 from rolecall.core.annotations import signature_of
 from rolecall.core.declarations import combined, declarations
+from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
+from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role
+
+logger = logging.getLogger(__name__)
 
 
 def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = None, /, **options: Any) -> App:
@@ -35,16 +41,40 @@ def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = Non
     Raises:
         ConfigError: there is no such role, or its configuration does not match its class, as with an unknown option.
     """
+    return replace_roles(app, roles, role, options, warns=role is not None)
+
+
+def replace_roles(
+    app: App, roles: str, role: type[Role] | str | RoleSpec | None, options: dict[str, Any], *, warns: bool = False
+) -> App:
+    """Like `replace`, for builders, which know themselves whether a class suits their algorithm."""
     app = with_presets(app)
 
     def change(whole: App, id: RoleId, old: RoleSpec) -> RoleSpec:
         spec = _changed(whole, id, old, role, options)
         checked_alone(whole, id, spec if app.is_expanded else final_role(app, id, spec, "replace"), "replace")
+        if warns:
+            _warn_of_lost_behavior(whole, id, spec)
         return spec
 
     result = _change_roles(app, roles, change)
     unused = set[str]() if app.is_expanded else _referenced(app) - _referenced(result)
     return with_fields(result, parameters={name: value for name, value in app.parameters.items() if name not in unused})
+
+
+def _warn_of_lost_behavior(whole: App, id: RoleId, spec: RoleSpec) -> None:
+    """Warn if a packaged class gives way to a more general one that runs too, as Ditto's trainer to FedAvg's."""
+    old = whole.roles[id.home][id.name].class_
+    try:
+        old, new = (importing.load(each, f"replace {id}", whole.import_from) for each in (old, spec.class_))
+    except ConfigError:  # the old class may be replaced because it is missing
+        return
+    if not (isinstance(old, type) and issubclass(old, Role)):
+        return
+    old, base = (next(each for each in of.__mro__ if issubclass(each, Role) and is_packaged(each)) for of in (old, new))
+    if base is not Role and issubclass(old, base) and not issubclass(new, old) and not inspect.isabstract(base):
+        text = "replace %s: %s is not derived from %s, so it lacks that part of the algorithm. Derive it from %s.%s."
+        logger.warning(text, id, new.__name__, old.__name__, old.__module__, old.__name__)
 
 
 def with_policy(app: App, on_failure: OnFailure, roles: str | None = None, **recovery: Any) -> App:

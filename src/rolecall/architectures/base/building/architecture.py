@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import logging
 import textwrap
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property
@@ -29,6 +30,8 @@ from rolecall.core.options import (
 )
 from rolecall.core.randomness import is_packaged
 from rolecall.core.scores import MainMetric
+
+logger = logging.getLogger(__name__)
 
 F = TypeVar("F", bound=Callable[..., rc.App])
 
@@ -185,8 +188,8 @@ class Build:
         self.given = {name: value for name, value in given.items() if name in self.defaults}
         self._used: set[str] = set()
         self.sites = self._read_sites()
-        for class_ in (self.role_class(kind) for kind in ROLE_KINDS if self.given.get(kind)):
-            self.defaults |= {name: value for name, value in list_own_defaults(class_).items() if name in self.defaults}
+        for kind in filter(self.given.get, ROLE_KINDS):
+            self._adopt_own_defaults(kind)
         for name, value in self.given.items():
             _check_keyword(self.name, name, architecture.keywords[name], value)
         others = {name: value for name, value in given.items() if name not in self.given}
@@ -253,6 +256,18 @@ class Build:
                 problem = f"the sites of {sites.pattern!r} are known only when they join, so no data can be assigned"
                 raise ConfigError(word, problem, hint="List their names, or let each site read its own data by name")
         return next(iter(found.values()), None)
+
+    def _adopt_own_defaults(self, kind: str) -> None:
+        """Take a user's defaults for the keywords that the replaced role gets; other parts keep theirs."""
+        class_, routed = self.role_class(kind), set(constructor_options(self.architecture.roles[kind]))
+        if kind == "coordinator":
+            routed.add("test_every")  # see `_with_test_every`
+        for name, value in list_own_defaults(class_).items():
+            if name in self.defaults and name in routed:
+                self.defaults[name] = value
+            elif name in self.defaults and name not in getattr(self.given[kind], "options", {}):
+                text = "%s: %s= is for another part, and does not set %s.%s. Rename it, or set it in a RoleSpec."
+                logger.warning(text, self.name, name, class_.__name__, name)
 
     def _route_to_own_role(self, kind: str, others: Mapping[str, Any]) -> dict[str, Any]:
         packaged = {name for role in self.architecture.roles.values() for name in constructor_options(role)}
