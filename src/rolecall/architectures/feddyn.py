@@ -24,7 +24,7 @@ from rolecall.architectures.base.host import merging
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Objective, ObjectiveContext, Update, WeightedMean
-from rolecall.learn.codecs import ErrorFeedback, Lossless, Uncompressed, make_codec
+from rolecall.learn.codecs import ErrorFeedback, Lossless, Uncompressed
 from rolecall.learn.model import NO_TENSORS, STATE
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 __all__ = ("ConfirmingClient", "DynamicCoordinator", "DynamicRegularizer", "app")
 
 logger = logging.getLogger(__name__)
+_ALTERED = "feddyn: if %s= alters updates, the model converges to a wrong point. %s."
 
 
 class DynamicRegularizer(Objective):
@@ -98,6 +99,11 @@ class DynamicCoordinator(Coordinator):
     confirming: rc.Group[ConfirmingClient] = rc.many("trainers")
     _replied: tuple[rc.RoleId, ...] = ()
 
+    async def setup(self) -> None:
+        await super().setup()
+        if not isinstance(getattr(self, "upload_codec", None), ErrorFeedback | Lossless | Uncompressed | None):
+            self.logger.warning(_ALTERED, "upload", "Wrap a lossy codec in error feedback: ef(...)")
+
     def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
         super()._close_round(good, failures, round)
         self._replied = tuple(good)  # `merged` may get only their mean
@@ -128,11 +134,8 @@ class FedDynSettings(Configurable):
 
 def _assemble(build: Build) -> rc.App:
     plain = fedavg.assemble_variant(build, {"rule": rc.ElementSpec(WeightedMean, options={"weighting": "equal"})})
-    text = "feddyn: if %s= alters updates, the model converges to a wrong point. %s."
-    if not isinstance(make_codec(build["upload"]), ErrorFeedback | Lossless | Uncompressed | None):
-        logger.warning(text, "upload", "Wrap a lossy codec in error feedback: ef(...)")
     for word in filter(build.get, ("transforms", "rule")):
-        logger.warning(text, word, "Remove it, or use fedprox")
+        logger.warning(_ALTERED, word, "Remove it, or use fedprox")
     return with_algorithm_objective(build, plain, DynamicRegularizer, "alpha", extensions=[ConfirmingClient])
 
 

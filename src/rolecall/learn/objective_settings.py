@@ -5,10 +5,14 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 from rolecall.learn.codecs.text import build
 from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives
+from rolecall.learn.pytorch.notices import warn_once
+
+_PLAIN = (type(None), bool, int, float, str)
 
 
 def read_objectives(given: object) -> list[Objective]:
@@ -26,13 +30,38 @@ def read_settings(objective: Any) -> dict[str, Any]:
     if not is_generated or set(names) != inspect.signature(type(objective)).parameters.keys():
         return {}
     values = {name: getattr(objective, name) for name in names}
-    plain = (type(None), bool, int, float, str)
-    return {name: value for name, value in values.items() if type(value) in plain and "$" not in str(value)}
+    return {name: value for name, value in values.items() if type(value) in _PLAIN and "$" not in str(value)}
 
 
 def apply_settings(objectives: Sequence[Any], settings: Sequence[Mapping[str, Any]]) -> list[Objective]:
     """Return the objectives, with a new one in the place of each whose settings differ from its fields."""
     return [
-        each if own == read_settings(each) else dataclasses.replace(each, **own)
+        each if own == read_settings(each) else _rebuild(each, own)
         for each, own in zip(objectives, settings, strict=True)
     ]
+
+
+def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
+    """Return an objective with other fields, and with the attributes that were assigned after its construction.
+
+    An attribute that `__post_init__` may have derived from these fields gets its new value.
+    """
+    initial, changed = vars(dataclasses.replace(objective)), dataclasses.replace(objective, **settings)
+    assigned = {
+        name: value
+        for name, value in vars(objective).items()
+        if not isinstance(getattr(type(objective), name, None), cached_property)
+        and not _is_same(value, initial.get(name, dataclasses.MISSING))
+        and _is_same(initial.get(name), vars(changed).get(name))
+    }
+    if assigned:
+        names = ", ".join(f"`{name}`" for name in sorted(assigned))
+        hint = "Compute values that depend on its fields in __post_init__"
+        warn_once(f"objective: {type(objective).__name__} keeps {names} although its fields are overridden. {hint}.")
+    vars(changed).update(assigned)
+    return changed
+
+
+def _is_same(value: Any, other: Any) -> bool:
+    is_comparable = type(value) in _PLAIN or (type(value) in (list, tuple, dict, set) and not value)
+    return value is other or (is_comparable and type(value) is type(other) and value == other)

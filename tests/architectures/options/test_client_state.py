@@ -88,7 +88,7 @@ def test_a_client_that_returns_without_its_state_warns_once(builder, options, po
     ],
 )
 def test_feddyn_warns_of_what_alters_updates(options, hint, caplog):
-    build(feddyn, **options)
+    run(build(feddyn, **options))
     assert [hint in each.message for each in caplog.records if "feddyn" in each.message] == [True] * bool(hint)
 
 
@@ -96,3 +96,8 @@ def test_feddyn_warns_of_what_alters_updates(options, hint, caplog):
 def test_a_plain_trainer_is_refused_when_built(builder, base):
     with pytest.raises(ConfigError, match=f"Derive it from .*{base}"):
         build(builder, trainer=fedavg.Trainer)
+
+
+def test_feddyn_warns_of_a_lossy_codec_from_an_override(caplog):
+    rc.run_sync(build(feddyn, upload="none"), overrides=["upload=topk(0.5)"])
+    assert caplog.text.count("ef(...)") == 1

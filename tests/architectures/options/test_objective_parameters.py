@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cached_property
+
 import pytest
 
 import rolecall as rc
@@ -52,3 +54,31 @@ def test_an_object_with_its_own_constructor_has_no_parameters():
 def test_text_names_only_objectives():
     with pytest.raises(ConfigError, match="is not a class"):
         build("os:getcwd()")
+
+
+class Selective(Objective):
+    weight: float = 0.1
+    layers = ()
+
+    def __post_init__(self):
+        self.half, self.center = self.weight / 2, None
+
+    @cached_property
+    def factor(self):
+        return self.half
+
+    def penalty(self, net, inputs, outputs, context):
+        chosen = [each for name, each in net.named_parameters() if name.endswith(self.layers)]
+        return self.factor * sum((each - (self.center or 0)).square().sum() for each in chosen) if chosen else None
+
+
+def test_an_override_keeps_assigned_attributes_and_computes_derived_ones_again(caplog):
+    def train(weight, *overrides):
+        objective = Selective(weight)
+        objective.layers, objective.center = ("weight",), 0.5
+        assert objective.factor == weight / 2
+        app = fedavg.app(rc.learn.MLP, "digits", clients=2, rounds=1, local_steps=3, objective=objective, seed=1)
+        return rc.run_sync(app, overrides=overrides).digest
+
+    assert train(0.1, "objective.weight=0.2") == train(0.2) != train(0.1)
+    assert "keeps `center`, `layers`" in caplog.text
