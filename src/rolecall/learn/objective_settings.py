@@ -8,11 +8,9 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
+from rolecall.core.errors import ConfigError
 from rolecall.learn.codecs.text import build
 from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives
-from rolecall.learn.pytorch.notices import warn_once
-
-_PLAIN = (type(None), bool, int, float, str)
 
 
 def read_objectives(given: object) -> list[Objective]:
@@ -30,7 +28,8 @@ def read_settings(objective: Any) -> dict[str, Any]:
     if not is_generated or set(names) != inspect.signature(type(objective)).parameters.keys():
         return {}
     values = {name: getattr(objective, name) for name in names}
-    return {name: value for name, value in values.items() if type(value) in _PLAIN and "$" not in str(value)}
+    plain = (type(None), bool, int, float, str)
+    return {name: value for name, value in values.items() if type(value) in plain and "$" not in str(value)}
 
 
 def apply_settings(objectives: Sequence[Any], settings: Sequence[Mapping[str, Any]]) -> list[Objective]:
@@ -42,26 +41,22 @@ def apply_settings(objectives: Sequence[Any], settings: Sequence[Mapping[str, An
 
 
 def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
-    """Return an objective with other fields, and with the attributes that were assigned after its construction.
-
-    An attribute that `__post_init__` may have derived from these fields gets its new value.
-    """
-    initial, changed = vars(dataclasses.replace(objective)), dataclasses.replace(objective, **settings)
-    assigned = {
-        name: value
-        for name, value in vars(objective).items()
-        if not isinstance(getattr(type(objective), name, None), cached_property)
-        and not _is_same(value, initial.get(name, dataclasses.MISSING))
-        and _is_same(initial.get(name), vars(changed).get(name))
-    }
-    if assigned:
-        names = ", ".join(f"`{name}`" for name in sorted(assigned))
-        hint = "Compute values that depend on its fields in __post_init__"
-        warn_once(f"objective: {type(objective).__name__} keeps {names} although its fields are overridden. {hint}.")
-    vars(changed).update(assigned)
-    return changed
+    """Return an objective with other fields; raise `ConfigError` if a public attribute was assigned afterwards."""
+    # Where two new objects differ, as in a module or a random tensor, only the type shows an assignment.
+    fresh, again = (vars(dataclasses.replace(objective)) for _ in range(2))
+    for name, value in vars(objective).items():
+        if name.startswith("_") or isinstance(getattr(type(objective), name, None), cached_property):
+            continue
+        initial = fresh.get(name, dataclasses.MISSING)
+        if type(value) is not type(initial) or (_is_equal(initial, again.get(name)) and not _is_equal(initial, value)):
+            problem = f"an override constructs {type(objective).__name__} again, which would lose `{name}`"
+            raise ConfigError("objective", problem, hint=f"Declare it as a field or, if it is a cache, name it _{name}")
+    return dataclasses.replace(objective, **settings)
 
 
-def _is_same(value: Any, other: Any) -> bool:
-    is_comparable = type(value) in _PLAIN or (type(value) in (list, tuple, dict, set) and not value)
-    return value is other or (is_comparable and type(value) is type(other) and value == other)
+def _is_equal(value: Any, other: Any) -> bool:
+    try:
+        equal: Any = value is other or value == other
+        return bool(equal.all() if hasattr(equal, "all") else equal)
+    except (RuntimeError, ValueError):  # other shapes, or a container of tensors
+        return False

@@ -88,7 +88,7 @@ def test_a_client_that_returns_without_its_state_warns_once(builder, options, po
     ],
 )
 def test_feddyn_warns_of_what_alters_updates(options, hint, caplog):
-    run(build(feddyn, **options))
+    rc.run_sync(build(feddyn, **options))
     assert [hint in each.message for each in caplog.records if "feddyn" in each.message] == [True] * bool(hint)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 
 import pytest
+import torch
 
 import rolecall as rc
 from rolecall.architectures import fedavg
@@ -56,29 +57,34 @@ def test_text_names_only_objectives():
         build("os:getcwd()")
 
 
-class Selective(Objective):
+class Caching(Objective):
     weight: float = 0.1
-    layers = ()
+    teacher = None
 
     def __post_init__(self):
-        self.half, self.center = self.weight / 2, None
+        self.layers, self.scales, self.loss = ["a"], torch.full([2], self.weight), torch.nn.MSELoss()
+        self._weight = None
 
     @cached_property
-    def factor(self):
-        return self.half
+    def half(self):
+        return self.weight / 2
 
     def penalty(self, net, inputs, outputs, context):
-        chosen = [each for name, each in net.named_parameters() if name.endswith(self.layers)]
-        return self.factor * sum((each - (self.center or 0)).square().sum() for each in chosen) if chosen else None
+        self._weight = self._weight or self.weight
+        return (self._weight + self.half + self.scales[0]) * self.loss(outputs, torch.zeros_like(outputs))
 
 
-def test_an_override_keeps_assigned_attributes_and_computes_derived_ones_again(caplog):
-    def train(weight, *overrides):
-        objective = Selective(weight)
-        objective.layers, objective.center = ("weight",), 0.5
-        assert objective.factor == weight / 2
-        app = fedavg.app(rc.learn.MLP, "digits", clients=2, rounds=1, local_steps=3, objective=objective, seed=1)
-        return rc.run_sync(app, overrides=overrides).digest
+def test_an_override_computes_derived_and_cached_values_again():
+    objective = Caching(0.1)
+    assert run(objective) != run(objective, "objective.weight=0.2") == run(Caching(0.2))
 
-    assert train(0.1, "objective.weight=0.2") == train(0.2) != train(0.1)
-    assert "keeps `center`, `layers`" in caplog.text
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("teacher", torch.nn.Identity()), ("layers", ["b"]), ("scales", torch.ones(3)), ("loss", torch.nn.L1Loss())],
+)
+def test_an_override_that_would_drop_an_assigned_attribute_is_refused(name, value):
+    objective = Caching()
+    setattr(objective, name, value)
+    with pytest.raises(rc.errors.RolecallError, match=f"would lose `{name}`"):
+        run(objective, "objective.weight=0.2")
