@@ -41,19 +41,12 @@ def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = Non
     Raises:
         ConfigError: there is no such role, or its configuration does not match its class, as with an unknown option.
     """
-    return replace_roles(app, roles, role, options, warns=role is not None)
-
-
-def replace_roles(
-    app: App, roles: str, role: type[Role] | str | RoleSpec | None, options: dict[str, Any], *, warns: bool = False
-) -> App:
-    """Like `replace`, for builders, which know themselves whether a class suits their algorithm."""
     app = with_presets(app)
 
     def change(whole: App, id: RoleId, old: RoleSpec) -> RoleSpec:
         spec = _changed(whole, id, old, role, options)
         checked_alone(whole, id, spec if app.is_expanded else final_role(app, id, spec, "replace"), "replace")
-        if warns:
+        if role is not None:
             _warn_of_lost_behavior(whole, id, spec)
         return spec
 
@@ -63,7 +56,7 @@ def replace_roles(
 
 
 def _warn_of_lost_behavior(whole: App, id: RoleId, spec: RoleSpec) -> None:
-    """Warn if a packaged class gives way to a more general one that runs too, as Ditto's trainer to FedAvg's."""
+    """Warn if a packaged class gives way to one that shares only a complete base, such as FedAvg's trainer."""
     old = whole.roles[id.home][id.name].class_
     try:
         old, new = (importing.load(each, f"replace {id}", whole.import_from) for each in (old, spec.class_))
@@ -71,9 +64,11 @@ def _warn_of_lost_behavior(whole: App, id: RoleId, spec: RoleSpec) -> None:
         return
     if not (isinstance(old, type) and issubclass(old, Role)):
         return
-    old, base = (next(each for each in of.__mro__ if issubclass(each, Role) and is_packaged(each)) for of in (old, new))
-    if base is not Role and issubclass(old, base) and not issubclass(new, old) and not inspect.isabstract(base):
-        text = "replace %s: %s is not derived from %s, so it lacks that part of the algorithm. Derive it from %s.%s."
+    packaged = [each for each in old.__mro__ if issubclass(each, Role) and is_packaged(each)]
+    old, common = packaged[0], next(each for each in packaged if issubclass(new, each))
+    members = (inspect.getattr_static(common, name) for name in dir(common))  # `isabstract` misses inherited channels
+    if common not in (old, Role) and not any(getattr(each, "__isabstractmethod__", False) for each in members):
+        text = "%s: %s is not derived from %s, so it lacks that part of the algorithm. Derive it from %s.%s."
         logger.warning(text, id, new.__name__, old.__name__, old.__module__, old.__name__)
 
 

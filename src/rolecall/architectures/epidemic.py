@@ -116,6 +116,7 @@ def _assemble(build: Build) -> rc.App:
             raise ConfigError("epidemic", f"{name} has no effect in the mode {mode}", hint=hint)
     if mode == "timeout":
         build.architecture = EPIDEMIC.variant(build.name, trainer=ListeningNode)
+        build.adopt_own_defaults()
         fill_defaults(build, listen_s=0.1, deadline_s=5.0)
         related = {"aggregator": {"neighbours": "node*/aggregator"}}
         return assemble_peers(build, related, sharing_elements(build), {"aggregator": build.role("aggregator")})

@@ -103,13 +103,13 @@ class _Attack(Transform):
 
 
 class SignFlip(_Attack):
-    """An attack: these `clients`, given by name or by number from 1, send their change times `-factor`."""
+    """An attack: these `clients`, given by name or by position from 1, send their change times `-factor`."""
 
     sign: ClassVar[int] = -1
 
 
 class Scale(_Attack):
-    """An attack: these `clients`, given by name or by number from 1, send their change times `factor`."""
+    """An attack: these `clients`, given by name or by position from 1, send their change times `factor`."""
 
     factor: float = 10.0
 

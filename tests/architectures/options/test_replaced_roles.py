@@ -6,8 +6,11 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import (
+    cosgd,
     diloco,
     ditto,
+    dpsgd,
+    epidemic,
     fedavg,
     feddyn,
     fednova,
@@ -79,4 +82,31 @@ def test_replace_does_not_warn_of_subclasses_and_alternatives(caplog):
     rc.replace(app, "client*/trainer", lr=0.2)
     for selector in fedavg.CyclicSelector, First:
         rc.replace(app, "server/selector", selector)
+    assert not caplog.text
+
+
+def test_a_sibling_class_and_a_builders_keyword_get_the_warning_too(caplog):
+    rc.replace(build(ditto), "client*/trainer", fedprox.ProximalTrainer)
+    build(cosgd, topology="ring", trainer=dpsgd.DPSGDNode)
+    assert "ProximalTrainer is not derived from" in caplog.text and "DPSGDNode is not derived from" in caplog.text
+
+
+class WithConstructor(fedavg.Aggregator):
+    def __init__(self, lr: float = 1.0):
+        self.lr = lr
+
+
+def test_a_keyword_that_does_not_reach_a_constructor_gets_a_warning(caplog):
+    build(aggregator=WithConstructor)
+    assert not caplog.text
+    build(aggregator=WithConstructor, lr=0.3)
+    assert "does not set WithConstructor.lr" in caplog.text
+
+
+class Patient(epidemic.ListeningNode):
+    listen_s = 0.7
+
+
+def test_a_default_applies_where_a_keyword_chooses_the_replaced_class(caplog):
+    assert build(epidemic, mode="timeout", fanout=2, trainer=Patient).parameters["listen_s"] == 0.7
     assert not caplog.text

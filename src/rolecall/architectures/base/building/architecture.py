@@ -150,6 +150,7 @@ class Architecture:
                 raise ConfigError("main_metric", f"{kind.__name__} cannot pool metrics", hint=hint)
             app = with_fields(app, main_metric=str(metric))
         build.require_all_used()
+        build.warn_of_name_clashes()
         if build.sites is not None and build.sites.pattern not in app.nodes:
             raise ConfigError("clients", f"{self.name} names its nodes itself", hint="Give their number")
         return app
@@ -188,8 +189,7 @@ class Build:
         self.given = {name: value for name, value in given.items() if name in self.defaults}
         self._used: set[str] = set()
         self.sites = self._read_sites()
-        for kind in filter(self.given.get, ROLE_KINDS):
-            self._adopt_own_defaults(kind)
+        self.adopt_own_defaults()
         for name, value in self.given.items():
             _check_keyword(self.name, name, architecture.keywords[name], value)
         others = {name: value for name, value in given.items() if name not in self.given}
@@ -246,6 +246,26 @@ class Build:
             if name not in self._used and self.is_changed(name):
                 raise ConfigError(self.name, f"{name}= has no effect with these options", hint=f"Remove {name}=")
 
+    def adopt_own_defaults(self) -> None:
+        """Take the defaults of the user's roles for the keywords that reach them; other parts keep theirs."""
+        for kind in filter(self.given.get, ROLE_KINDS):
+            own = list_own_defaults(self.role_class(kind))
+            self.defaults |= {name: own[name] for name in self._list_routed(kind) if name in own}
+
+    def warn_of_name_clashes(self) -> None:
+        """Warn of an option of a user's role that has the name of a keyword which does not reach the role."""
+        text = "%s: %s= does not set %s.%s, since it is not a keyword of the %s. Rename the option, or use a RoleSpec."
+        for kind in filter(self.given.get, ROLE_KINDS):
+            class_ = self.role_class(kind)
+            others = self.defaults.keys() - self._list_routed(kind) - set(getattr(self.given[kind], "options", ()))
+            for name in constructor_options(class_):
+                if name in others and (self.is_changed(name) or name in list_own_defaults(class_)):
+                    logger.warning(text, self.name, name, class_.__name__, name, kind)
+
+    def _list_routed(self, kind: str) -> set[str]:
+        tested = ["test_every"] if kind == "coordinator" else []  # see `_with_test_every`
+        return self.defaults.keys() & {*constructor_options(self.architecture.roles[kind]), *tested}
+
     def _read_sites(self) -> SiteNames | None:
         found = {word: sites for word in ("clients", "nodes") if (sites := SiteNames.read(word, self.given.get(word)))}
         if len(set(found.values())) > 1:
@@ -256,18 +276,6 @@ class Build:
                 problem = f"the sites of {sites.pattern!r} are known only when they join, so no data can be assigned"
                 raise ConfigError(word, problem, hint="List their names, or let each site read its own data by name")
         return next(iter(found.values()), None)
-
-    def _adopt_own_defaults(self, kind: str) -> None:
-        """Take a user's defaults for the keywords that the replaced role gets; other parts keep theirs."""
-        class_, routed = self.role_class(kind), set(constructor_options(self.architecture.roles[kind]))
-        if kind == "coordinator":
-            routed.add("test_every")  # see `_with_test_every`
-        for name, value in list_own_defaults(class_).items():
-            if name in self.defaults and name in routed:
-                self.defaults[name] = value
-            elif name in self.defaults and name not in getattr(self.given[kind], "options", {}):
-                text = "%s: %s= is for another part, and does not set %s.%s. Rename it, or set it in a RoleSpec."
-                logger.warning(text, self.name, name, class_.__name__, name)
 
     def _route_to_own_role(self, kind: str, others: Mapping[str, Any]) -> dict[str, Any]:
         packaged = {name for role in self.architecture.roles.values() for name in constructor_options(role)}
