@@ -100,6 +100,7 @@ def test_wandb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("wandb")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setattr(sys, "exit", sys.exit)  # wandb replaces it, and later tests must get it back
     rc.run_sync(APP, wandb="tests")
     file = find_last_wandb_file()  # only its server reads them, and keys and values are text
     found = re.findall(rb"n/learner/accuracy.{1,4}?(0\.\d+)", file.read_bytes(), re.DOTALL)
@@ -125,6 +126,7 @@ def _stay_on_this_machine(monkeypatch):
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setattr(sys, "exit", sys.exit)  # wandb replaces it, and later tests must get it back
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
 
 
