@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import logging
@@ -30,6 +31,7 @@ from rolecall.app.files import save
 from rolecall.core.errors import ApplicationFailed, ConfigError, NodeLost
 from rolecall.core.records import LogLine, Metric, Record, StatusChange
 from rolecall.engines.launchers import workers
+from rolecall.wire.link.manager import LinkManager
 
 pytestmark = pytest.mark.integration
 
@@ -195,6 +197,19 @@ def test_a_process_that_is_killed() -> None:
     assert isinstance(run.error.__cause__, NodeLost)
     assert "node w2 failed" in str(run.error)
     assert "was killed by SIGKILL" in str(run.error)
+
+
+def test_the_signal_is_named_even_if_the_link_sees_the_end_first(monkeypatch):
+    link_cut = LinkManager.link_cut
+
+    def cut_and_tick(manager, link, reason):
+        link_cut(manager, link, reason)
+        with monkeypatch.context() as patch:  # the kernel closes sockets just before the process has ended
+            patch.setattr("rolecall.wire.link.link.has_ended", lambda pid: True)
+            link.tick(asyncio.get_running_loop().time(), manager.heartbeat_timeout_s)
+
+    monkeypatch.setattr(LinkManager, "link_cut", cut_and_tick)
+    assert "was killed by SIGKILL" in str(Run(toy("be killed")).error)
 
 
 def test_silent_nodes_are_named_with_the_reason_and_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:

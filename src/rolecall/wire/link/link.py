@@ -32,6 +32,8 @@ _FLUSH_FRAMES: Final = 32  # sent in one turn of the loop: the other side may be
 _QUIET_S: Final = 2.0  # after which an idle link sends a heartbeat, unless a short timeout makes it a twelfth of that
 _DOUBT_S: Final = 1.0
 """Length of a silence after which the kernel is asked for the process of a peer on this machine."""
+_EXIT_REPORT_S: Final = 0.3
+"""How long a link outlasts its peer's process, so that a launcher can first report the exit code and last output."""
 _SILENCE_S: Final = 5.0
 """Length of a silence that the owner is told of, unless a short timeout makes it a quarter of that."""
 _TRANSFER_BYTES: Final = 2_048
@@ -70,9 +72,9 @@ class Link:
     """
 
     __slots__ = (
-        "_acknowledging", "_complete_bytes", "_connection", "_early", "_flusher", "_flushing", "_heard_bytes",
-        "_heard_s", "_loop", "_on_frame", "_owner", "_progressed_at_s", "_received_before", "_room_wanted",
-        "_sent_before", "_silence_s", "_spoke_bytes", "_spoke_s", "_unwritten", "_waiting", "confirmed",
+        "_acknowledging", "_complete_bytes", "_connection", "_early", "_exited_s", "_flusher", "_flushing",
+        "_heard_bytes", "_heard_s", "_loop", "_on_frame", "_owner", "_progressed_at_s", "_received_before",
+        "_room_wanted", "_sent_before", "_silence_s", "_spoke_bytes", "_spoke_s", "_unwritten", "_waiting", "confirmed",
         "connection_number", "dialled", "ended", "lane", "number", "pace", "peer", "pid", "session",
     )  # fmt: skip
 
@@ -99,6 +101,7 @@ class Link:
         """What slows its connections down from the next one on, if anything does."""
         self.pid: int | None = None
         """The process of the peer, if that is on this machine."""
+        self._exited_s: float | None = None
         self._flusher = flusher
         self._owner = owner
         self._loop = asyncio.get_running_loop()
@@ -291,7 +294,10 @@ class Link:
             self._spoke_bytes, self._spoke_s = connection.sent_bytes, now_s
         silent_s = now_s - self._heard_s
         if self.pid is not None and (connection is None or silent_s > _DOUBT_S) and has_ended(self.pid):
-            self.mark_lost(f"its process {self.pid} has ended")
+            if self._exited_s is None:
+                self._exited_s = now_s
+            elif now_s - self._exited_s >= _EXIT_REPORT_S:
+                self.mark_lost(f"its process {self.pid} has ended")
             return
         if silent_s > timeout_s:
             self.mark_lost(
