@@ -40,7 +40,7 @@ class SessionLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 HEARTBEAT_TIMEOUT_S: Final = 90.0
 """The default is generous, because a node that computes or is cut off for a while is not dead. The end of a process and
-a new incarnation are noticed at once, so that only a machine that fails without a word has others wait for so long."""
+a new incarnation are noticed within seconds, so only a machine that fails silently has others wait for so long."""
 
 
 LINKS_HINT: Final = (
