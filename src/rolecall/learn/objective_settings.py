@@ -12,6 +12,8 @@ from rolecall.core.errors import ConfigError
 from rolecall.learn.codecs.text import build
 from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives
 
+_PLAIN = (type(None), bool, int, float, str)
+
 
 def read_objectives(given: object) -> list[Objective]:
     """Like `list_objectives`, but an objective may also be text."""
@@ -28,8 +30,7 @@ def read_settings(objective: Any) -> dict[str, Any]:
     if not is_generated or set(names) != inspect.signature(type(objective)).parameters.keys():
         return {}
     values = {name: getattr(objective, name) for name in names}
-    plain = (type(None), bool, int, float, str)
-    return {name: value for name, value in values.items() if type(value) in plain and "$" not in str(value)}
+    return {name: value for name, value in values.items() if type(value) in _PLAIN and "$" not in str(value)}
 
 
 def apply_settings(objectives: Sequence[Any], settings: Sequence[Mapping[str, Any]]) -> list[Objective]:
@@ -41,22 +42,41 @@ def apply_settings(objectives: Sequence[Any], settings: Sequence[Mapping[str, An
 
 
 def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
-    """Return an objective with other fields; raise `ConfigError` if a public attribute was assigned afterwards."""
-    # Where two new objects differ, as in a module or a random tensor, only the type shows an assignment.
+    """Return an objective with other fields; raise `ConfigError` unless its fields determine its other attributes."""
     fresh, again = (vars(dataclasses.replace(objective)) for _ in range(2))
+    cause = f"an override constructs {type(objective).__name__} again"
     for name, value in vars(objective).items():
-        if name.startswith("_") or isinstance(getattr(type(objective), name, None), cached_property):
-            continue
-        initial = fresh.get(name, dataclasses.MISSING)
-        if type(value) is not type(initial) or (_is_equal(initial, again.get(name)) and not _is_equal(initial, value)):
-            problem = f"an override constructs {type(objective).__name__} again, which would lose `{name}`"
-            raise ConfigError("objective", problem, hint=f"Declare it as a field or, if it is a cache, name it _{name}")
+        if _differs(fresh.get(name), again.get(name)):
+            hint = "Declare it as a field and pass it to the constructor, or draw it from a seeded generator"
+            raise ConfigError("objective", f"{cause}, so each client would draw its own `{name}`", hint=hint)
+        is_cache = name.startswith("_") or isinstance(getattr(type(objective), name, None), cached_property)
+        if not is_cache and _differs(value, fresh.get(name, dataclasses.MISSING)):
+            hint = f"Declare it as a field or, if it is a cache, name it _{name}"
+            raise ConfigError("objective", f"{cause}, which would lose `{name}`", hint=hint)
     return dataclasses.replace(objective, **settings)
 
 
-def _is_equal(value: Any, other: Any) -> bool:
+def _differs(value: Any, other: Any) -> bool:
+    """Return whether two values are known to differ. Objects without `==`, other than modules, count by their type."""
+    if value is other or type(value) is not type(other):
+        return value is not other
+    if hasattr(value, "named_modules"):
+        return _differs(_describe_module(value), _describe_module(other))
+    if isinstance(value, Mapping):
+        return _differs(list(value.items()), list(other.items()))
+    if isinstance(value, list | tuple):
+        return len(value) != len(other) or any(map(_differs, value, other))
+    if callable(value):  # a closure or a bound method is new each time
+        return getattr(value, "__qualname__", None) != getattr(other, "__qualname__", None)
+    if getattr(value, "shape", None) != getattr(other, "shape", None):
+        return True
     try:
-        equal: Any = value is other or value == other
-        return bool(equal.all() if hasattr(equal, "all") else equal)
-    except (RuntimeError, ValueError):  # other shapes, or a container of tensors
+        unequal: Any = (value != other) & ((value == value) | (other == other))  # NaN counts as equal to NaN
+        return type(value).__eq__ is not object.__eq__ and bool(unequal.any() if hasattr(unequal, "any") else unequal)
+    except (RuntimeError, ValueError):  # it cannot be compared, as a dataclass of tensors
         return False
+
+
+def _describe_module(module: Any) -> list[Any]:
+    layers = [[item for item in vars(each).items() if isinstance(item[1], _PLAIN)] for each in module.modules()]
+    return [layers, module.state_dict()]

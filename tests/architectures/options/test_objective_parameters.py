@@ -88,3 +88,38 @@ def test_an_override_that_would_drop_an_assigned_attribute_is_refused(name, valu
     setattr(objective, name, value)
     with pytest.raises(rc.errors.RolecallError, match=f"would lose `{name}`"):
         run(objective, "objective.weight=0.2")
+
+
+class Holding(Objective):
+    make: object
+    name: str = "held"
+    weight: float = 0.1
+
+    def __post_init__(self):
+        setattr(self, self.name, self.make())
+
+    def penalty(self, net, inputs, outputs, context):
+        return self.weight * outputs.square().mean()
+
+
+@pytest.mark.parametrize("name", ["held", "_held"])
+@pytest.mark.parametrize("make", [lambda: torch.rand(2), lambda: {"a": [torch.rand(2)]}, lambda: torch.nn.Linear(2, 2)])
+def test_an_override_that_would_draw_an_attribute_for_each_client_is_refused(make, name):
+    with pytest.raises(rc.errors.RolecallError, match=f"would draw its own `{name}`"):
+        run(Holding(make, name), "objective.weight=0.2")
+
+
+@pytest.mark.parametrize("change", [lambda net: torch.nn.init.ones_(net.bias), lambda net: net.eval()])
+def test_an_override_that_would_reset_a_module_is_refused(change):
+    objective = Holding(lambda: torch.nn.BatchNorm1d(2))
+    change(objective.held)
+    with pytest.raises(rc.errors.RolecallError, match="would lose `held`"):
+        run(objective, "objective.weight=0.2")
+
+
+def test_an_override_accepts_attributes_that_are_constructed_alike():
+    def make():
+        seeded = torch.rand(2, generator=torch.Generator().manual_seed(1))
+        return [seeded, seeded * torch.nan, torch.nn.BatchNorm1d(2), torch.Generator(), lambda: 0, seeded.add, {1}]
+
+    assert run(Holding(make), "objective.weight=0.2") == run(Holding(make, weight=0.2))
