@@ -31,7 +31,7 @@ class TransformContext:
         is_gradient: whether the change is a gradient, which points against the direction of the step.
         state: `Tensors` and numbers that the transform keeps for this stage on this role. They are checkpointed.
             If both a change and the state after it hold NaN or infinite values, the earlier state is kept.
-        rng: a generator that depends only on the run's seed, the stage, the client, the round and the receiver.
+        rng: the transform's own generator for the run's seed, the stage, the client, the round and the receiver.
     """
 
     round: int

@@ -300,3 +300,22 @@ class Keeps(Transform):
 def test_a_number_in_the_state_keeps_its_type_after_a_resume(value, tmp_path):
     run(build(1, transforms=[Keeps(value)]), checkpoints=tmp_path)
     assert run(build(2, transforms=[Keeps(value)]), resume=tmp_path).resumed_round == 1
+
+
+class Jitter(Transform):
+    def on_client(self, change, context):
+        DRAWS.append(context.rng.random())
+        return change
+
+
+DRAWS = []
+
+
+def test_random_numbers_do_not_change_when_another_transform_is_added():
+    def draw(*before):
+        DRAWS.clear()
+        run(build(2, transforms=[*before, Jitter(), Jitter()]))
+        return set(DRAWS)
+
+    assert len(draw()) == 2 * 2 * 4
+    assert draw() == draw(ClipNorm(1e9), ClipNorm(1e9, on="client"))

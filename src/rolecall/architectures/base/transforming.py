@@ -39,11 +39,11 @@ class Transforming(rc.Extension):
         kept = self.transform_state
         # A role that trains several models names that of each client, or of the result (None), to keep them apart.
         model = getattr(self, "_transformed_models", {}).get(known["client"], "")
-        for label, (number, transform) in self._label_transforms(stage).items():
+        for label, transform in self._label_transforms(stage).items():
             key, where = f"{label} {model} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
             state: dict[str, Any] = {**kept.tensors.get(key, {}), **kept.numbers.get(key, {})}
             draw = self.common_rng if stage == "on_result" else self.rng  # the members of a group share one result
-            rng = draw(f"transform {number}{model} {stage} {known['client']}", step)
+            rng = draw(f"transform {label}{model} {stage} {known['client']}", step)
             found: object = getattr(transform, stage)(change, TransformContext(state=state, rng=rng, **known))
             if not isinstance(found, Tensors):
                 raise CallerError(f"{where} returned a {type(found).__name__}. Return the change as rc.Tensors.")
@@ -58,14 +58,14 @@ class Transforming(rc.Extension):
                 kept.numbers[key] = {name: value for name, value in state.items() if not isinstance(value, Tensors)}
         return change
 
-    def _label_transforms(self, stage: Stage) -> dict[str, tuple[int, Transform]]:
-        """Return the transforms of a stage with their positions, by a label that outlasts the addition of others."""
-        found: dict[str, tuple[int, Transform]] = {}
+    def _label_transforms(self, stage: Stage) -> dict[str, Transform]:
+        """Return the transforms of a stage, by a label that outlasts the addition of others."""
+        found: dict[str, Transform] = {}
         counts = Counter[str]()
-        for number, transform in enumerate(self.update_transforms):
+        for transform in self.update_transforms:
             if stage in transform.list_stages():
                 counts[name := type(transform).__name__] += 1
-                found[f"{name}#{counts[name]}"] = number, transform
+                found[f"{name}#{counts[name]}"] = transform
         for key in list(self.transform_state.tensors):
             if key.endswith(stage) and (label := key.partition(" ")[0]) not in found:
                 warn_once(self, label, "the saved context.state of %s is not used: transforms= has changed", label)
