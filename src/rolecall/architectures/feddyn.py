@@ -20,7 +20,7 @@ from rolecall.architectures.base import Coordinator, Trainer
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.seams import with_algorithm_objective
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_once
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Objective, ObjectiveContext, Update, WeightedMean
@@ -99,15 +99,12 @@ class DynamicCoordinator(Coordinator):
     confirming: rc.Group[ConfirmingClient] = rc.many("trainers")
     _replied: tuple[rc.RoleId, ...] = ()
 
-    async def setup(self) -> None:
-        await super().setup()
-        if not isinstance(getattr(self, "upload_codec", None), ErrorFeedback | Lossless | Uncompressed | None):
-            self.logger.warning(_ALTERED, "upload", "Wrap a lossy codec in error feedback: ef(...)")
-
     def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
         super()._close_round(good, failures, round)
         self._replied = tuple(good)  # `merged` may get only their mean
         self.changes.clients = max(self.changes.clients, len({*self.trainers, *good, *failures}))
+        if not isinstance(getattr(self, "upload_codec", None), ErrorFeedback | Lossless | Uncompressed | None):
+            warn_once(self, "upload", _ALTERED, "upload", "Wrap a lossy codec in error feedback: ef(...)")
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         mean, last, round = await super().merged(sent, params), self.changes.last, self.state.round + 1

@@ -101,3 +101,31 @@ def test_a_plain_trainer_is_refused_when_built(builder, base):
 def test_feddyn_warns_of_a_lossy_codec_from_an_override(caplog):
     rc.run_sync(build(feddyn, upload="none"), overrides=["upload=topk(0.5)"])
     assert caplog.text.count("ef(...)") == 1
+
+
+class OwnSetup(feddyn.DynamicCoordinator):
+    async def setup(self):
+        self.began = True
+
+
+def test_feddyn_warns_of_a_lossy_codec_under_a_coordinator_with_its_own_setup(caplog):
+    rc.run_sync(build(feddyn, upload="topk(0.5)", coordinator=OwnSetup))
+    assert caplog.text.count("ef(...)") == 1
+
+
+class FillsLater(Objective):
+    def on_start(self, net, context):
+        if context.round == 1:
+            context.state.update(means={}, sums=rc.Tensors({}))
+        elif context.round == 2:
+            assert context.state["means"] == {} and isinstance(context.state["sums"], rc.Tensors)
+            context.state["means"]["a"] = torch.ones(1)
+        else:
+            assert list(context.state["means"]) == ["a"] and not context.state["sums"]
+
+
+@pytest.mark.parametrize("builder", [fedavg, fedsgd, feddyn])
+def test_empty_containers_stay_in_the_state(builder, tmp_path):
+    rc.run_sync(build(builder, objective=FillsLater(), rounds=1), engine="sim", checkpoints=tmp_path)
+    history = rc.run_sync(build(builder, objective=FillsLater(), rounds=3), engine="sim", resume=tmp_path)
+    assert (history.status, history.resumed_round) == ("ok", 1)

@@ -1,6 +1,7 @@
 """Converts `context.state` to and from the entries of a client's memory.
 
 "state.a" is the tensor `a` and "state.a=" the number; "state.a/b" is an item of a dict, and "state.a|b" of `Tensors`.
+"state.a=/" and "state.a=|" mark an empty dict and empty `Tensors`.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ def unpack_state(memory: Tensors | None, device: torch.device) -> dict[str, Any]
         key, mark, item, *_ = (*_MARK.split(name.removeprefix(STATE), maxsplit=1), "", "")
         if mark == "/":
             state.setdefault(key, {})[item] = value.to(device, copy=True)
+        elif mark == "=" and item:
+            state[key] = {} if item == "/" else NO_TENSORS
         elif mark != "|":
             state[key] = value.item() if mark else value.to(device, copy=True)
         elif key not in state:
@@ -53,6 +56,8 @@ def _pack_value(key: object, value: object) -> Tensors:
     if not isinstance(key, str) or _MARK.search(key):
         raise CallerError(f"context.state has the key {key!r}. Use a string without '=', '/' and '|'.")
     name = STATE + key
+    if isinstance(value, Mapping) and not value:
+        return Tensors({name + ("=|" if isinstance(value, Tensors) else "=/"): np.asarray(0)})
     if isinstance(value, Tensors):
         return value.select({item: f"{name}|{item}" for item in value})
     if isinstance(value, torch.Tensor):
