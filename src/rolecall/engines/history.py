@@ -57,6 +57,7 @@ class History(msgspec.Struct, kw_only=True):
         failures: the failures of roles that the run survived, with what was done about each.
         preprocessing: for a run on a `SiteTable`, what turns new rows into the inputs of the model.
         run_dir: the directory in which `run(run_dir=...)` has recorded the run.
+        tied_names: for each further name of a tied weight in `final`, the first, which alone is in the roles' states.
     """
 
     app: App
@@ -75,6 +76,7 @@ class History(msgspec.Struct, kw_only=True):
     failures: list[RoleFailure] = []
     preprocessing: Preprocessing | None = None
     run_dir: Path | None = None
+    tied_names: dict[str, str] = {}
 
     @property
     def models(self) -> dict[str, Tensors]:
@@ -82,7 +84,7 @@ class History(msgspec.Struct, kw_only=True):
 
         Clients of a server have one if they keep personal layers: the final model combined with these layers.
         """
-        found = {role: own_model(state, self.final) for role, state in self.states.items()}
+        found = {role: own_model(state, self.final, self.tied_names) for role, state in self.states.items()}
         return {role: model for role, model in found.items() if model is not None}
 
     @property
@@ -255,6 +257,7 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
         lost_nodes=dict(result.lost_nodes),
         failures=list(result.failures),
         preprocessing=preprocessing,
+        tied_names=result.tied_names,
     )
 
 

@@ -61,6 +61,7 @@ class FinalStates:
             return failures
         if holder is not None:
             result.final = await self._final_params(holder, nodes[holder], result.states, failures)
+            result.tied_names = summaries[nodes[holder]][holder].tied_names
             await collect_best(self._run, self._call, holder, is_between_rounds=True)
             await self._keep_best(result, holder, nodes[holder])
         elif (named := self._run.app.model) is not None and result.status == "ok":

@@ -58,6 +58,7 @@ class RunResult(msgspec.Struct):
     lost_nodes: dict[str, str] = {}
     failures: list[RoleFailure] = []
     preprocessing: str | None = None
+    tied_names: dict[str, str] = {}
 
     def release(self) -> None:
         """Drop the models and states, which the engine's reference cycles would keep after the history is gone."""

@@ -67,13 +67,15 @@ class BestModels:
     Args:
         named: the roles that the application starts or names as its model, which may hold it whatever peers they have.
         metric: the main metric, if the application names one.
+        only_named: whether no other role's model will be asked for.
     """
 
-    __slots__ = ("_best", "_counts_from_zero", "_explicit", "_metric", "_named", "_pending")
+    __slots__ = ("_best", "_counts_from_zero", "_explicit", "_metric", "_named", "_only_named", "_pending")
 
-    def __init__(self, named: Collection[str] = (), metric: MainMetric | None = None) -> None:
+    def __init__(self, named: Collection[str] = (), metric: MainMetric | None = None, only_named: bool = False) -> None:
         self._metric = metric
         self._named = named
+        self._only_named = only_named
         self._best: dict[RoleId, BestModel] = {}
         self._pending: dict[RoleId, _Pending] = {}
         self._explicit: tuple[RoleId, ...] = ()
@@ -99,7 +101,13 @@ class BestModels:
             self._settle(role, at_safe_point=False)
         elif before is not None and before.tested.metric != tested.metric and before.tested.is_better_than(tested):
             return
-        self._pending[role] = _Pending(tested, instance, HeldModel.of(state), round_of(state))
+        model = HeldModel.of(state)
+        if model is not None and not self._keeps_model(instance):
+            model = None  # a client has no safe point, so its model would stay here throughout its next round
+        self._pending[role] = _Pending(tested, instance, model, round_of(state))
+
+    def _keeps_model(self, instance: RoleInstance) -> bool:
+        return instance.id in self._named or not (self._only_named or _has_earlier_peers(instance))
 
     def on_safe_point(self, role: RoleId) -> None:
         """Note that a role is between two rounds."""
@@ -131,7 +139,7 @@ class BestModels:
         params, counter = params_of(state), round_of(state)
         if params is None or (counter is not None and counter < tested.round):
             return  # the role has no model, or the round failed after its test
-        if role not in self._named and _has_earlier_peers(instance):
+        if not self._keeps_model(instance):
             self._offer(role, tested, None)
         elif then is not None and params is then.params:
             self._offer(role, tested, then)

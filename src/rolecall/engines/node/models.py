@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -98,16 +98,24 @@ def whole_model(held: HeldModel, elements: Iterable[Any]) -> Tensors | None:
     return None
 
 
-def own_model(state: Any, final: Tensors | None) -> Tensors | None:
+def own_model(state: Any, final: Tensors | None, ties: Mapping[str, str] | None = None) -> Tensors | None:
     """Return the model of a role: `final` with the parameters and personal layers in its state; None without either."""
     from rolecall.learn.model import personal  # numpy is slow to import
 
     params: Tensors | None = _field(state, "params", Tensors)
     if final is None:
         return params
-    whole = final if params is None else final | params if params.keys() < final.keys() else params
-    model = personal(whole, memory_of(state))
-    return None if params is None and model is final else model
+    own = personal(Tensors({}) if params is None else params, memory_of(state))
+    if params is None and not own:
+        return None
+    return final | with_tied_names(own, ties or {}) if params is None or params.keys() < final.keys() else own
+
+
+def with_tied_names(tensors: Tensors, ties: Mapping[str, str]) -> Tensors:
+    """Return tensors with each tied weight under all its names, of which `load_state_dict` applies the last."""
+    while missing := {first: name for name, first in ties.items() if first in tensors and name not in tensors}:
+        tensors |= tensors.select(missing)
+    return tensors
 
 
 def declared_params(state: Any) -> Iterator[Tensors]:

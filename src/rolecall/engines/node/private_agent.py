@@ -24,7 +24,7 @@ from rolecall.core.records import Metric
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestRound
-from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, round_of
+from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, round_of, with_tied_names
 from rolecall.engines.node.private_rules import filter_record, refuse, require_command, require_service, withhold_reason
 from rolecall.engines.node.private_store import PrivateStore, SiteSnapshot
 from rolecall.engines.node.reports import DeployRequest, KeepRequest, Reported, RoleState, SnapshotReference, TypedValue
@@ -152,7 +152,7 @@ class PrivateAgent(SiteAgent):
         # A hash would confirm a guess at an update without its masks or noise.
         has_digests = not get_site_policy().requires_protection
         return {
-            role: replace(state, is_private=True, digests=state.digests if has_digests else [])
+            role: replace(state, is_private=True, tied_names={}, digests=state.digests if has_digests else [])
             for role, state in (await self._states.summarize(with_failed)).items()
         }
 
@@ -167,7 +167,7 @@ class PrivateAgent(SiteAgent):
             if (held := HeldModel.of(state.value)) is not None:
                 models[role.name] = await states.whole_model(role, held) or held.params
             elif layers := personal(Tensors({}), memory_of(state.value)):
-                models[f"{role.name}.personal"] = layers
+                models[f"{role.name}.personal"] = with_tied_names(layers, states.list_tied_names())
         for role in states.best.rounds(is_between_rounds=True):
             if (held := states.best.model_of(role).model) is not None:
                 models[f"{role.name}.best"] = await states.whole_model(role, held) or held.params

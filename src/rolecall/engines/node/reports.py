@@ -352,6 +352,7 @@ class RoleState(msgspec.Struct, frozen=True, omit_defaults=True):
     """False for a role that has weights only in its elements."""
     is_private: bool = False
     """Whether the state stays on its node."""
+    tied_names: dict[str, str] = {}
 
 
 class DeclaredState(msgspec.Struct, frozen=True):

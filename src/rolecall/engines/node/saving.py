@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import anyio
 import anyio.to_thread
@@ -16,6 +17,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Status
 from rolecall.core.role import Role
+from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModels
 from rolecall.engines.node.models import HeldModel, StateSummary, whole_model
@@ -71,7 +73,9 @@ class RoleStates:
         limit = request.hold_at
         self._node.cache.takes_snapshots = limit is not None or request.snapshot_every is not None
         self.best = BestModels(
-            {call.role for call in calls(app)} | ({app.model} if app.model else set()), read_main_metric(app)
+            {call.role for call in calls(app)} | ({app.model} if app.model else set()),
+            read_main_metric(app),
+            only_named=app.model is not None and not get_site_policy().is_private,  # a private node saves its own
         )
         self._node.round_watcher = self.best
         self._node.gate = None if limit is None else RoundGate(started, limit, on_wait, request.is_asynchronous)
@@ -94,7 +98,16 @@ class RoleStates:
             if instance.declared.elements and (hashes := await instance.elements.hash_changed_weights()):
                 state = found.get(instance.id) or RoleState(False, StateSummary.of(None), [], has_state=False)
                 found[instance.id] = msgspec.structs.replace(state, digests=[*state.digests, *hashes])
+        if ties := self.list_tied_names():
+            holders = [role for role, state in found.items() if state.model.has_params]
+            found |= {role: msgspec.structs.replace(found[role], tied_names=ties) for role in holders}
         return found
+
+    def list_tied_names(self) -> dict[str, str]:
+        """Return the first name for each further name of a tied weight in the models of this node."""
+        elements = (vars(i.role).get(name) for i in list_roles(self._node) for name in i.declared.elements)
+        models: list[Any] = [each for each in elements if hasattr(type(each), "_tied_names")]
+        return {name: first for model in models for name, first in model._tied_names.items()}
 
     async def whole_model(self, role: RoleId, held: HeldModel | None) -> Tensors | None:
         """Return the model of a role, or an earlier one, with its frozen and personal layers; None if it has none."""

@@ -26,6 +26,7 @@ class Entries(NamedTuple):
     `whole` has every name in `state_dict()`. `shared` travel, `local` are personal layers. `own` is what training may
     change beside them, such as counters that do not travel: it is as at the start in each training. `frozen_norms`
     names the normalization layers that were given frozen and in evaluation mode, and whose statistics may still change.
+    `ties` maps each further name of a shared tensor to its first.
     """
 
     whole: dict[str, Part]
@@ -33,6 +34,7 @@ class Entries(NamedTuple):
     local: dict[str, Part]
     own: dict[str, Part]
     frozen_norms: tuple[str, ...]
+    ties: Mapping[str, str] = {}
 
     @property
     def changing(self) -> frozenset[str]:
@@ -91,7 +93,8 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
             layer.eval()
             layer.train = _stay  # type: ignore[method-assign, assignment]
     sent, kept, own = ({name: whole[name] for name in names if name in kind} for kind in (shared, personal, rest))
-    return Entries(whole, sent, kept, own, tuple(name for name in norms if f"{name}.running_mean" not in rest))
+    ties = {name: first for first, all_of in names.items() for name in all_of[1:]}
+    return Entries(whole, sent, kept, own, tuple(name for name in norms if f"{name}.running_mean" not in rest), ties)
 
 
 def _find_frozen_norms(module: nn.Module) -> list[str]:

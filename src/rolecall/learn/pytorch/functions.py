@@ -91,7 +91,7 @@ def trained_by(
     is_as_loaded = steering.minimization is None and all(name in lent.loaded for name in trained)  # no hook has run
     before = None if is_as_loaded else {name: parameter.detach().clone() for name, parameter in trained.items()}
     if not is_lightning_module(module):  # `Trainer.fit` leaves a layer in evaluation mode, such as a frozen backbone
-        set_training_mode(lent)
+        set_training_mode(lent, steering.minimization)
     with steering.of_any_optimizer():
         found = measured_by("train", function, module, loader, context)
     if steering.steps:

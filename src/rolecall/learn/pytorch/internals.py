@@ -71,6 +71,11 @@ def list_forward_hooks(layer: nn.Module) -> list[Any]:
     return [*layer._forward_pre_hooks.values(), *layer._forward_hooks.values()]
 
 
+def list_hook_tables(layer: nn.Module) -> list[dict[int, Any]]:
+    """Return the dicts in which a layer registers its forward and backward hooks."""
+    return [layer._forward_pre_hooks, layer._forward_hooks, layer._backward_pre_hooks, layer._backward_hooks]
+
+
 def has_step_hooks(optimizer: object) -> bool:
     """Return whether an optimizer of torch has hooks of its own."""
     if not isinstance(optimizer, torch.optim.Optimizer):

@@ -24,7 +24,7 @@ from rolecall.learn.objectives import (
 )
 from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import Entries
-from rolecall.learn.pytorch.internals import name_parameters
+from rolecall.learn.pytorch.internals import list_hook_tables, name_parameters
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.residence import copy_values
@@ -58,6 +58,9 @@ class Minimization:
         self._proximal = ProximalTerm()
         vars(self._proximal)["mu"] = mu  # not checked: `train` takes any value
         self._net = net
+        self._earlier_hooks: list[tuple[dict[int, Any], set[int]]] = []
+        self.evaluating: list[nn.Module] = []
+        """The layers that `on_start` has put in evaluation mode."""
         self._drawing = nullcontext if stream is None else stream.drawing
         self._penalizing = self._select("penalty")
         self._adjusting = self._select("adjust_gradients")
@@ -81,7 +84,29 @@ class Minimization:
     def _select(self, method: str) -> list[Objective]:
         return [each for each in self._objectives if overrides(each, method)]
 
-    def call_hooks(self, method: str) -> None:
+    def start(self, *, keeps_modes: bool) -> None:
+        """Call `on_start` of each objective, in training mode unless the loop `keeps_modes`, as Lightning's does."""
+        if not self._select("on_start"):
+            return
+        if not keeps_modes:
+            self._net.train()
+        training = [layer for layer in self._net.modules() if layer.training]
+        self._earlier_hooks = [(each, set(each)) for layer in self._net.modules() for each in list_hook_tables(layer)]
+        self._call("on_start")
+        if self._net.training:  # `net.eval()` serves a pass over the data, not the training that follows
+            self.evaluating = [layer for layer in training if not layer.training]
+        else:
+            for layer in training:
+                layer.training = True
+
+    def finish(self) -> None:
+        """Call `on_end`, and remove the hooks added since `start`: their reference cycles would keep the module."""
+        self._call("on_end")
+        for table, earlier in self._earlier_hooks:
+            for key in table.keys() - earlier:
+                del table[key]
+
+    def _call(self, method: str) -> None:
         """Call `on_start` or `on_end` of each objective."""
         for objective in self._select(method):
             with self._drawing():

@@ -210,6 +210,10 @@ class TorchModel:
         return bool(self._entries.local)
 
     @property
+    def _tied_names(self) -> Mapping[str, str]:
+        return self._entries.ties
+
+    @property
     def clip_norm(self) -> float | None:
         """The norm that gradients are clipped to before a step, if any."""
         return self._technique.clip_norm
@@ -490,6 +494,7 @@ class TorchModel:
         with self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent:
             module, minimization = lent.module, None
             if objectives or mu:
+                from rolecall.learn.pytorch.lightning import is_lightning_module
                 from rolecall.learn.pytorch.minimizing import Minimization
 
                 template, entries = self._module, self._entries
@@ -498,7 +503,7 @@ class TorchModel:
                 minimization = Minimization(
                     objectives, mu, module, template, entries, params, context, len(data), start, stream
                 )
-                minimization.call_hooks("on_start")
+                minimization.start(keeps_modes=is_lightning_module(module))
             yield lent, Steering(module, minimization, control)
         if isinstance(objective, ObjectiveCall):
             objective.is_applied = True

@@ -205,7 +205,7 @@ class Steering:
     def finish(self) -> None:
         """Tell the objectives that training has ended."""
         if self.minimization is not None:
-            self.minimization.call_hooks("on_end")
+            self.minimization.finish()
 
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Add to the gradients of these parameters, with which a step is about to be made."""

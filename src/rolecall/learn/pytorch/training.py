@@ -114,10 +114,10 @@ def train(
 
     These are of the outputs that training has computed anyway, while the module changed.
     """
-    set_training_mode(lent)
+    minimization = None if steering is None else steering.minimization
+    set_training_mode(lent, minimization)
     module, parameters = lent.module, lent.list_parameters()
     reader = BatchReader(data, module, parameters=parameters)
-    minimization = None if steering is None else steering.minimization
     mean, measurement, steps, samples, current = _Mean(), measure(), 0, 0, 0
     is_on_gpu = bool(parameters) and not parameters[0].is_cpu
     with closing(_hold_generators(module, batches)) if is_on_gpu else nullcontext(batches) as held:
@@ -153,12 +153,14 @@ def _hold_generators(module: nn.Module, batches: Iterable[Batch]) -> Generator[B
                 yield from some
 
 
-def set_training_mode(lent: WorkingCopy) -> None:
+def set_training_mode(lent: WorkingCopy, minimization: Minimization | None) -> None:
     """Call `module.train()`, unless that would do nothing: it takes as long as a small forward pass."""
     for part in lent.list_layers():
         if not part.training or getattr(part.train, "__func__", None) is not nn.Module.train:
             lent.module.train()
-            return
+            break
+    for layer in minimization.evaluating if minimization else ():
+        layer.training = False
 
 
 def compute_gradients(
@@ -172,7 +174,7 @@ def compute_gradients(
     minimization: Minimization | None,
 ) -> float:
     """Leave the batch's mean gradient in the module; return its loss."""
-    set_training_mode(lent)
+    set_training_mode(lent, minimization)
     module, parameters = lent.module, lent.list_parameters()
     reader = BatchReader(data, module, parameters=parameters)
     value, _ = _backward(module, reader, batch, loss, stream, technique, minimization)

@@ -96,6 +96,7 @@ class PackedHistory(msgspec.Struct, frozen=True):
             best_round=history.best_round,
             lost_nodes=history.lost_nodes,
             failures=history.failures,
+            tied_names=history.tied_names,
             preprocessing=None if history.preprocessing is None else history.preprocessing.to_json(),
         )
         returned = {
