@@ -15,6 +15,7 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
 from rolecall.architectures.base.training.model_needs import CORRECTIONS, ModelNeed
 from rolecall.architectures.fedavg import FEDAVG
+from rolecall.core.context import Priority, prioritized
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update
@@ -37,7 +38,8 @@ class DittoTrainer(PersonalTrainer):
         # `mu` pulls toward the model that training starts from; the constant `control` moves that point to `params`.
         control = await merging(self, own, lambda: (own.only("trained") - params.only("trained")) * self.lam)
         pull = {"mu": self.lam, "control": control} if self.lam else {}
-        found = await self.train_extra(own, step, self.personal_epochs, self.own.own_memory, **pull)
+        with prioritized(Priority.NEXT):
+            found = await self.train_extra(own, step, self.personal_epochs, self.own.own_memory, **pull)
         await self.keep(found.update.params, found.memory)
         return update
 

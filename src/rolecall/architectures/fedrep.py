@@ -62,6 +62,7 @@ class FedRepTrainer(PersonalTrainer):
             common, self.own.own_memory = split_memory(found.memory)
             self.training.memory = common | of_body
         self.extra_objective = Freeze(personal(params, found.memory).keys() - params.keys())
+        del found  # a copy of the body, which every client would hold while it waits for a thread
         return await super().fitted(params, step, seed)
 
 

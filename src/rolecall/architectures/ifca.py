@@ -40,7 +40,7 @@ class ClusterTrainer(PersonalTrainer):
     @rc.task
     async def choose(self, models: list[Tensors], preferred: int) -> int:
         """Keep the model with the lowest loss, and return its index; ties go to `preferred` or the next."""
-        mine = [personal(model, self.training.memory) for model in models]
+        mine = (personal(model, self.training.memory) for model in models)
         losses = [(await self.compute(self.model.evaluate, m, self.data, cost=len(self.data) / 3)).loss for m in mine]
         if not (known := [index for index, loss in enumerate(losses) if not math.isnan(loss)]):
             raise rc.errors.CallerError(f"{self.id}: no cluster's model has a loss. The model's test must return one.")

@@ -187,9 +187,11 @@ class Priority(IntEnum):
 
     NORMAL = 0
     """After those that were given before it."""
-    FIRST = 1
+    NEXT = 1
+    """At the front of the normal ones: its caller holds the result of an earlier one meanwhile."""
+    FIRST = 2
     """Before the normal ones: it frees memory, such as an update that is added to a sum."""
-    EXCLUSIVE = 2
+    EXCLUSIVE = 3
     """As `FIRST`, and no normal function starts meanwhile: results arrive faster than they are consumed."""
 
 

@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, SupportsFloat, cast
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, SupportsFloat, TypeAlias, cast
 
 import msgspec
 import numpy as np
@@ -47,6 +47,9 @@ from rolecall.core.tensor_buffers import (
 if TYPE_CHECKING:
     import torch
     from typing_extensions import Buffer
+
+_Buffers: TypeAlias = "tuple[Array, ...] | Callable[[], Tensors] | None"
+"""The values on the host, a function that computes them on first use, or None if they are on a GPU."""
 
 
 class DeviceMean(Protocol):
@@ -106,7 +109,7 @@ class Tensors(Mapping[str, Array]):
     __array_ufunc__ = None  # numpy scalars on the left leave arithmetic to __radd__ and its kin
 
     _layout: Layout
-    _host: tuple[Array, ...] | None
+    _host: _Buffers
     _resident: DeviceValues | None
     _views: dict[str, Array] | None
     _finite: bool | None
@@ -195,20 +198,22 @@ class Tensors(Mapping[str, Array]):
         return cls._of(*read_tensors(Path(path)))
 
     @classmethod
-    def _of(cls, layout: Layout, buffers: tuple[Array, ...] | None, resident: DeviceValues | None = None) -> Self:
+    def _of(cls, layout: Layout, buffers: _Buffers, resident: DeviceValues | None = None) -> Self:
         made = cls.__new__(cls)
         made._adopt(layout, buffers, resident)
         return made
 
-    def _adopt(self, layout: Layout, buffers: tuple[Array, ...] | None, resident: DeviceValues | None = None) -> None:
+    def _adopt(self, layout: Layout, buffers: _Buffers, resident: DeviceValues | None = None) -> None:
         """Take ownership of `buffers` (one flat array per dtype of the layout) and freeze them."""
-        for buffer in buffers or ():
+        for buffer in () if callable(buffers) else buffers or ():
             buffer.flags.writeable = False
         self._layout, self._host, self._resident, self._views, self._finite = layout, buffers, resident, None, None
 
     @property
     def _buffers(self) -> tuple[Array, ...]:
-        return cast("DeviceValues", self._resident).download() if self._host is None else self._host
+        if callable(host := self._host):
+            self._host = host = host()._buffers
+        return cast("DeviceValues", self._resident).download() if host is None else host
 
     def _gather(self, layout: Layout, *others: Tensors, names: Mapping[str, str] | None = None) -> Self | None:
         sources: tuple[Tensors, ...] = (self, *others)
@@ -320,7 +325,7 @@ class Tensors(Mapping[str, Array]):
         """Return the tensors of both; of two that have one name, that of `other` counts, as with dicts."""
         if not len(other):
             return self
-        layout = layout_of(tuple({entry.name: entry for entry in (*self.spec, *other.spec)}.values()))
+        layout = _joined_layout(self, other)
         if (found := self._gather(layout, other)) is not None:
             return found
         return self._of(layout, layout.filled({**self, **other}))
@@ -490,6 +495,17 @@ def order_like(found: Tensors, model: Tensors) -> Tensors:
         return found
     mine, theirs = found._layout.signature, model._layout.signature
     return model.replace(found) if mine != theirs and set(mine) == set(theirs) else found
+
+
+def join_lazily(first: Tensors, second: Tensors) -> Tensors:
+    """Return `first | second`, which takes no memory on the host until its values are read."""
+    if _find_device((first, second)):
+        return first | second
+    return Tensors._of(_joined_layout(first, second), lambda: first | second)
+
+
+def _joined_layout(first: Tensors, second: Tensors) -> Layout:
+    return layout_of(tuple({entry.name: entry for entry in (*first.spec, *second.spec)}.values()))
 
 
 def _find_device(operands: Iterable[Tensors]) -> DeviceValues | None:

@@ -25,7 +25,7 @@ from rolecall.core.context import HERE, Batchable, Computation, stop_if_cancelle
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.randomness import ShortSeed
 from rolecall.core.tensor_buffers import Array
-from rolecall.core.tensors import Tensors, order_like
+from rolecall.core.tensors import Tensors, join_lazily, order_like
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
 from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
 from rolecall.learn.objectives import AnyObjective, ObjectiveCall, list_objectives, require_support
@@ -108,7 +108,10 @@ def split_memory(memory: Tensors | None) -> tuple[Tensors, Tensors]:
 def personal(params: Tensors, memory: Tensors | None) -> Tensors:
     """Return the model of one client: `params` with the personal layers in its memory, if there are any."""
     names = [name for name in memory or () if name.startswith(LOCAL)]
-    return params | memory.select({name: name.removeprefix(LOCAL) for name in names}) if memory and names else params
+    if not memory or not names:
+        return params
+    # All clients of a process may wait for a thread with their models at once.
+    return join_lazily(params, memory.select({name: name.removeprefix(LOCAL) for name in names}))
 
 
 class DefaultBatchSize(int):

@@ -70,9 +70,11 @@ def _differs(value: Any, other: Any) -> bool:
         return getattr(value, "__qualname__", None) != getattr(other, "__qualname__", None)
     if getattr(value, "shape", None) != getattr(other, "shape", None):
         return True
+    if not any("__eq__" in vars(base) for base in type(value).__mro__[:-1]):
+        return False
     try:
         unequal: Any = (value != other) & ((value == value) | (other == other))  # NaN counts as equal to NaN
-        return type(value).__eq__ is not object.__eq__ and bool(unequal.any() if hasattr(unequal, "any") else unequal)
+        return bool(unequal.any() if hasattr(unequal, "any") else unequal)
     except (RuntimeError, ValueError):  # it cannot be compared, as a dataclass of tensors
         return False
 

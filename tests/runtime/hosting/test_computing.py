@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 import rolecall as rc
-from rolecall.core.context import HERE, Computation, stop_if_cancelled
+from rolecall.core.context import HERE, Computation, Priority, prioritized, stop_if_cancelled
 from rolecall.runtime.hosting import computing, short_calls
 from rolecall.runtime.hosting.computing import Threads, usable_cores
 from rolecall.runtime.hosting.context import NodeOptions
@@ -343,3 +343,20 @@ async def test_short_and_long_functions_run_in_the_order_of_their_calls(is_long,
     await threads.run(role, short, (0,), None)
     await asyncio.gather(*(threads.run(role, long if is_long(n) else short, (n,), None) for n in range(1, 24)))
     assert max(abs(number - place) for place, number in enumerate(order)) <= 3
+
+
+async def test_a_function_that_is_next_waits_for_a_thread_before_all_others():
+    threads, begun, go_on, order = Threads(1), threading.Event(), threading.Event(), []
+
+    async def run(priority, function):
+        with prioritized(priority):
+            await threads.run(rc.RoleId("a/trainer"), function, (), None)
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(run, Priority.NORMAL, lambda: (begun.set(), go_on.wait(20), order.append("running")))
+        await anyio.to_thread.run_sync(begun.wait, 20)
+        tasks.start_soon(run, Priority.NORMAL, lambda: order.append("normal"))
+        tasks.start_soon(run, Priority.NEXT, lambda: order.append("next"))
+        await anyio.wait_all_tasks_blocked()
+        go_on.set()
+    assert order == ["running", "next", "normal"]

@@ -174,7 +174,7 @@ class Threads:
         self, kind: Hashable, function: Callable[..., Any], args: tuple[Any, ...], place: int | None = None
     ) -> Any:
         def is_short() -> bool:
-            return self._short.takes(kind) and PRIORITY.get() is Priority.NORMAL
+            return self._short.takes(kind) and PRIORITY.get() < Priority.FIRST
 
         place = take_place() if place is None else place
         measured, result = (kind, function, args), NOT_RUN
@@ -195,7 +195,7 @@ class Threads:
         unless: Callable[[], bool] = bool,
     ) -> Any:
         """Return the function's result, or `NOT_RUN` if `unless` holds when a thread is free."""
-        if (priority := PRIORITY.get()) is not Priority.NORMAL:
+        if (priority := PRIORITY.get()) >= Priority.FIRST:
             return await self._ahead(function, args, priority)
         self._in_threads += 1
         if self._may_grow and self._look_timer is None and self._in_threads > self._queue.size:

@@ -6,7 +6,7 @@ import asyncio
 import heapq
 from typing import Final
 
-from rolecall.core.context import CURRENT
+from rolecall.core.context import CURRENT, PRIORITY, Priority
 from rolecall.runtime.messaging.invocation import SERIALS, Invocation
 
 FRONT: Final = -1
@@ -18,6 +18,8 @@ def take_place() -> int:
 
     A role that is activated by its call would otherwise fall behind active roles that were called after it.
     """
+    if PRIORITY.get() is Priority.NEXT:
+        return FRONT
     call = CURRENT.get()
     if not isinstance(call, Invocation) or call.serial is None:
         return next(SERIALS)
