@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 __all__ = ("ConfirmingClient", "DynamicCoordinator", "DynamicRegularizer", "app")
 
 logger = logging.getLogger(__name__)
+_SUM = "feddyn.changes"
 _ALTERED = "feddyn: if %s= alters updates, the model converges to a wrong point. %s."
 
 
@@ -43,13 +44,13 @@ class DynamicRegularizer(Objective):
     least_steps = 1
 
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
-        changes = context.state.get("changes", {})
+        changes = context.state.get(_SUM, {})
         for name, start in context.received_parameters.items():
             if name in parameters and (gradient := parameters[name].grad) is not None:
                 gradient += self.alpha * (parameters[name] - start + changes.get(name, 0))
 
     def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:
-        changes = context.state.setdefault("changes", {})
+        changes = context.state.setdefault(_SUM, {})
         for name, start in context.received_parameters.items():
             changes[name] = changes.get(name, 0) + (net.get_parameter(name).detach().to(start) - start)
 
@@ -61,6 +62,8 @@ class Changes(msgspec.Struct):
     total: Tensors | None = None
     last: dict[rc.RoleId, int] = {}
     clients: int = 0
+    pending: int = 0
+    """On a client, the round of the change that awaits confirmation, which may arrive after a migration."""
 
 
 class ConfirmingClient(rc.Extension, Trainer):
@@ -75,12 +78,13 @@ class ConfirmingClient(rc.Extension, Trainer):
         self._has_trained = True
         with super().busy():
             yield
+        self.confirmed.pending = self.round
 
     @rc.service
     async def confirm_change(self, round: int, earlier: int) -> bool:
         """Keep the change of a round, and return whether the sums agree: the server merged round `earlier` before."""
         before, total = self.confirmed, self._select_memory(is_sum=True)
-        if not self._has_trained or earlier not in (0, before.last.get(self.id)):
+        if not (self._has_trained or before.pending == round) or earlier not in (0, before.last.get(self.id)):
             return False
         total = total - before.total if before.total and not earlier else total  # the server has begun a new sum
         self.confirmed, self._has_trained = Changes(total=total, last={self.id: round}), False
@@ -88,7 +92,7 @@ class ConfirmingClient(rc.Extension, Trainer):
 
     def _select_memory(self, *, is_sum: bool) -> Tensors:
         memory = self.training.memory or NO_TENSORS
-        return memory.select({name: name for name in memory if name.startswith(f"{STATE}changes/") == is_sum})
+        return memory.select({name: name for name in memory if name.startswith(f"{STATE}{_SUM}/") == is_sum})
 
 
 class DynamicCoordinator(Coordinator):

@@ -40,7 +40,7 @@ class Contrastive(Objective):
 
         watch = vars(context)[f"head {self.head}"]
         own = watch.read_input(outputs)
-        if (previous := context.load_model("previous")) is None:
+        if (previous := context.load_model("moon.previous")) is None:
             return None
         others = [watch.compute_input(model, inputs) for model in (context.received, previous)]
         if not own.requires_grad:
@@ -50,7 +50,7 @@ class Contrastive(Objective):
         return -self.mu * (similarities / self.temperature).log_softmax(0)[0].mean()
 
     def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:
-        context.keep_model("previous", net)
+        context.keep_model("moon.previous", net)
 
 
 class MoonSettings(Configurable):

@@ -129,3 +129,14 @@ def test_empty_containers_stay_in_the_state(builder, tmp_path):
     rc.run_sync(build(builder, objective=FillsLater(), rounds=1), engine="sim", checkpoints=tmp_path)
     history = rc.run_sync(build(builder, objective=FillsLater(), rounds=3), engine="sim", resume=tmp_path)
     assert (history.status, history.resumed_round) == ("ok", 1)
+
+
+def test_feddyn_keeps_its_sums_when_a_client_migrates_before_its_update_is_merged():
+    async def main(moves):
+        async with rc.simulation(build(feddyn, test=SITES[0], devices=[1, 1, 0.1])) as sim:
+            await sim.until(lambda: any(each.values.get("round") == 3 for each in sim.metrics))
+            if moves:
+                await sim.proxy("client2/node").move(rc.RoleId("client2/trainer"), "client1")
+            return (await sim.finished()).final
+
+    assert rc.simulate(lambda: main(True), seed=1) == rc.simulate(lambda: main(False), seed=1)

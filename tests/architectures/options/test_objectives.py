@@ -335,3 +335,51 @@ def test_objective_warns_once_if_a_training_is_too_short_for_it(builder, options
     found, plain = (run(build(builder, objective=each, rounds=2, seed=1, **options)) for each in (kind(1.0), None))
     assert (found.final == plain.final) == is_idle
     assert caplog.text.count(f"{kind.__name__} has no effect") == is_idle
+
+
+class Recording(Objective):
+    seen: list
+
+    def on_start(self, net, context):
+        self.seen.append((context.round, context.lr))
+
+
+@pytest.mark.parametrize("name", ["selsync", "allreduce"])
+def test_an_objective_gets_the_round_and_its_rate_where_peers_compute_gradients(name):
+    objective, builder = Recording([]), import_module(f"rolecall.architectures.{name}")
+    run(builder.app(MLP, "digits", clients=2, batch_size=256, rounds=8, lr=lambda r: 0.1 / r, objective=objective))
+    assert sorted(objective.seen) == [(round, 0.1 / round) for round in range(1, 9) for _ in range(2)]
+
+
+class Evaluating(Objective):
+    layer: str
+
+    def on_start(self, net, context):
+        net.get_submodule(self.layer).eval()
+
+
+def loop_without_mode(net, loader, context):
+    optimizer = torch.optim.SGD(net.parameters(), lr=context.lr)
+    for x, y in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(net(x), y).backward()
+        optimizer.step()
+
+
+@pytest.mark.parametrize("layer", ["1", ""], ids=["layer", "whole module"])
+@pytest.mark.parametrize(("builder", "train"), [(fedavg, None), (fedavg, loop_without_mode), (fedsgd, None)])
+def test_on_start_can_keep_a_layer_in_evaluation_mode(builder, train, layer):
+    net = nn.Sequential(small_net(), nn.BatchNorm1d(3), nn.BatchNorm1d(3)).double().eval()
+    final = run(build(builder, TorchModel(net, train=train), objective=Evaluating(layer))).final
+    assert [final[f"{index}.running_mean"].any() for index in (1, 2)] == [not layer, True]
+
+
+class KeepsModels(Objective):
+    def on_start(self, net, context):
+        context.keep_model("previous", net)
+        context.keep_model("changes", net)
+
+
+@pytest.mark.parametrize("builder", [moon, feddyn])
+def test_common_keys_of_the_state_are_left_to_the_user(builder):
+    assert run(build(builder, objective=KeepsModels(), seed=1)).final == run(build(builder, seed=1)).final

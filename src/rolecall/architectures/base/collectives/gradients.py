@@ -20,7 +20,7 @@ from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNee
 from rolecall.architectures.base.transforming import Transforming, TransformState, has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Dataset, Gradient, OptimizerState, ServerOptimizer, apply_gradient, lr_at
+from rolecall.learn import Gradient, OptimizerState, ServerOptimizer, apply_gradient, lr_at
 from rolecall.learn.merging import step_trained
 
 _Routine = Callable[[], Coroutine[Any, Any, None]]
@@ -72,10 +72,6 @@ class SharedStepPeer(CatchUpPeer):
         values = await merging(self, params, gradient.values.replace, gradient.buffers)
         self.state.batches += 1
         return values, gradient.samples
-
-    def _batch_settings(self, data: Dataset, round: int) -> dict[str, Any]:
-        # `gradient` takes the number of the batch for the round, but here a round has any number of batches.
-        return super()._batch_settings(data, self.state.round)
 
 
 async def run_with_background(work: _Routine, background: _Routine) -> None:

@@ -154,7 +154,7 @@ class Replica(RoundHooks, Worker):
         self._has_trained |= self.transforms_each_call
         with self.busy():
             found = await compute_gradient(
-                self, self.model, params, data, step=step, **self._batch_settings(data, step)
+                self, self.model, params, data, step=step, **self._batch_settings(data, self.state.round)
             )
         self.unreported.append(Update(NO_TENSORS, found.samples, found.loss))
         await merging(self, params, require_finite, found.values, f"{self.id}: the gradient of step {step}")
