@@ -5,8 +5,12 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import zip_longest
 from typing import Any
+
+import numpy as np
 
 from rolecall.core.errors import ConfigError
 from rolecall.learn.codecs.text import build
@@ -47,8 +51,8 @@ def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
     cause = f"an override constructs {type(objective).__name__} again"
     for name, value in vars(objective).items():
         if _differs(fresh.get(name), again.get(name)):
-            hint = "Declare it as a field and pass it to the constructor, or draw it from a seeded generator"
-            raise ConfigError("objective", f"{cause}, so each client would draw its own `{name}`", hint=hint)
+            hint = "Declare it as a field and pass it to the constructor or, if it is random, use a seeded generator"
+            raise ConfigError("objective", f"{cause}, so each client would get another `{name}`", hint=hint)
         is_cache = name.startswith("_") or isinstance(getattr(type(objective), name, None), cached_property)
         if not is_cache and _differs(value, fresh.get(name, dataclasses.MISSING)):
             hint = f"Declare it as a field or, if it is a cache, name it _{name}"
@@ -57,28 +61,42 @@ def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
 
 
 def _differs(value: Any, other: Any) -> bool:
-    """Return whether two values are known to differ. Objects without `==`, other than modules, count by their type."""
-    if value is other or type(value) is not type(other):
-        return value is not other
-    if hasattr(value, "named_modules"):
-        return _differs(_describe_module(value), _describe_module(other))
-    if isinstance(value, Mapping):
-        return _differs(list(value.items()), list(other.items()))
+    """Return whether two values, or anything inside them, are known to differ."""
+    waiting, seen = [(value, other)], dict[tuple[int, int], object]()
+    while waiting:
+        value, other = pair = waiting.pop()
+        if value is other or seen.setdefault((id(value), id(other)), pair) is not pair:
+            continue
+        if type(value).__qualname__ != type(other).__qualname__:  # a parametrized layer has a class of its own
+            return True
+        with suppress(RuntimeError, TypeError, ValueError):  # it cannot be compared, as a lazy parameter
+            if (parts := _list_parts(value)) is not None:
+                waiting += zip_longest(parts, _list_parts(other) or (), fillvalue=dataclasses.MISSING)
+            elif _is_unequal(value, other):
+                return True
+    return False
+
+
+def _list_parts(value: Any) -> Sequence[Any] | None:
+    """Return what a value consists of, or None if `==` compares it."""
     if isinstance(value, list | tuple):
-        return len(value) != len(other) or any(map(_differs, value, other))
-    if callable(value):  # a closure or a bound method is new each time
-        return getattr(value, "__qualname__", None) != getattr(other, "__qualname__", None)
+        return value
+    if isinstance(value, Mapping):
+        return list(value.items())
+    if isinstance(value, partial):
+        return value.func, value.args, value.keywords
+    if inspect.isfunction(value):
+        held = (cell.cell_contents for cell in value.__closure__ or ())
+        return value.__code__, value.__defaults__, [each for each in held if not isinstance(each, Objective)]
+    if inspect.isroutine(value) or inspect.isclass(value):
+        return [value.__qualname__]
+    if hasattr(value, "__dict__") and not hasattr(value, "__array__"):
+        return [{name: each for name, each in vars(value).items() if "_hook" not in name}]  # torch numbers its hooks
+    return None if any("__eq__" in vars(base) for base in type(value).__mro__[:-1]) else ()
+
+
+def _is_unequal(value: Any, other: Any) -> bool:
     if getattr(value, "shape", None) != getattr(other, "shape", None):
         return True
-    if not any("__eq__" in vars(base) for base in type(value).__mro__[:-1]):
-        return False
-    try:
-        unequal: Any = (value != other) & ((value == value) | (other == other))  # NaN counts as equal to NaN
-        return bool(unequal.any() if hasattr(unequal, "any") else unequal)
-    except (RuntimeError, ValueError):  # it cannot be compared, as a dataclass of tensors
-        return False
-
-
-def _describe_module(module: Any) -> list[Any]:
-    layers = [[item for item in vars(each).items() if isinstance(item[1], _PLAIN)] for each in module.modules()]
-    return [layers, module.state_dict()]
+    unequal = (value != other) & ((value == value) | (other == other))  # NaN counts as equal to NaN
+    return bool(np.any(unequal.cpu().numpy() if hasattr(unequal, "cpu") else unequal))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -105,7 +106,7 @@ class Holding(Objective):
 @pytest.mark.parametrize("name", ["held", "_held"])
 @pytest.mark.parametrize("make", [lambda: torch.rand(2), lambda: {"a": [torch.rand(2)]}, lambda: torch.nn.Linear(2, 2)])
 def test_an_override_that_would_draw_an_attribute_for_each_client_is_refused(make, name):
-    with pytest.raises(rc.errors.RolecallError, match=f"would draw its own `{name}`"):
+    with pytest.raises(rc.errors.RolecallError, match=f"would get another `{name}`"):
         run(Holding(make, name), "objective.weight=0.2")
 
 
@@ -123,3 +124,26 @@ def test_an_override_accepts_attributes_that_are_constructed_alike():
         return [seeded, seeded * torch.nan, torch.nn.BatchNorm1d(2), torch.Generator(), lambda: 0, seeded.add, {1}]
 
     assert run(Holding(make), "objective.weight=0.2") == run(Holding(make, weight=0.2))
+
+
+def ramp(end):
+    return lambda round: end * round
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        ramp,
+        lambda number: partial(max, number),
+        lambda number: torch.utils.data.TensorDataset(torch.full([2], number)),
+        lambda number: SimpleNamespace(loss=torch.nn.MSELoss(), scale=torch.full([2], number)),
+        lambda number: torch.nn.Sequential(torch.nn.Tanh() if number == 1 else torch.nn.Sigmoid()),
+        torch.nn.LazyLinear,
+    ],
+)
+def test_an_override_looks_inside_an_attribute(make):
+    objective = Holding(lambda: make(1))
+    assert run(objective, "objective.weight=0.2") == run(Holding(int, weight=0.2))
+    objective.held = make(2)
+    with pytest.raises(rc.errors.RolecallError, match="would lose `held`"):
+        run(objective, "objective.weight=0.2")
