@@ -38,7 +38,7 @@ class DittoTrainer(PersonalTrainer):
         # `mu` pulls toward the model that training starts from; the constant `control` moves that point to `params`.
         control = await merging(self, own, lambda: (own.only("trained") - params.only("trained")) * self.lam)
         pull = {"mu": self.lam, "control": control} if self.lam else {}
-        with prioritized(Priority.NEXT):
+        with prioritized(Priority.NEXT):  # else all clients would wait with `update` and `control` in memory
             found = await self.train_extra(own, step, self.personal_epochs, self.own.own_memory, **pull)
         await self.keep(found.update.params, found.memory)
         return update

@@ -69,25 +69,25 @@ class Changes(msgspec.Struct):
 class ConfirmingClient(rc.Extension, Trainer):
     """Extends a trainer, whose sum then includes only the changes that the server has merged."""
 
-    confirmed = rc.State(Changes)
+    own_sum = rc.State(Changes)
     _has_trained = False
 
     @contextmanager
     def busy(self) -> Generator[None]:
-        self.training.memory = self._select_memory(is_sum=False) | (self.confirmed.total or NO_TENSORS) or None
+        self.training.memory = self._select_memory(is_sum=False) | (self.own_sum.total or NO_TENSORS) or None
         self._has_trained = True
         with super().busy():
             yield
-        self.confirmed.pending = self.round
+        self.own_sum.pending = self.round
 
     @rc.service
     async def confirm_change(self, round: int, earlier: int) -> bool:
         """Keep the change of a round, and return whether the sums agree: the server merged round `earlier` before."""
-        before, total = self.confirmed, self._select_memory(is_sum=True)
+        before, total = self.own_sum, self._select_memory(is_sum=True)
         if not (self._has_trained or before.pending == round) or earlier not in (0, before.last.get(self.id)):
             return False
         total = total - before.total if before.total and not earlier else total  # the server has begun a new sum
-        self.confirmed, self._has_trained = Changes(total=total, last={self.id: round}), False
+        self.own_sum, self._has_trained = Changes(total=total, last={self.id: round}), False
         return True
 
     def _select_memory(self, *, is_sum: bool) -> Tensors:

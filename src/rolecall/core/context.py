@@ -188,7 +188,7 @@ class Priority(IntEnum):
     NORMAL = 0
     """After those that were given before it."""
     NEXT = 1
-    """At the front of the normal ones: its caller holds the result of an earlier one meanwhile."""
+    """Gets the next free thread of the normal ones, because its caller holds much memory while it waits."""
     FIRST = 2
     """Before the normal ones: it frees memory, such as an update that is added to a sum."""
     EXCLUSIVE = 3

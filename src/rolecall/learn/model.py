@@ -106,7 +106,10 @@ def split_memory(memory: Tensors | None) -> tuple[Tensors, Tensors]:
 
 
 def personal(params: Tensors, memory: Tensors | None) -> Tensors:
-    """Return the model of one client: `params` with the personal layers in its memory, if there are any."""
+    """Return the model of one client: `params` with the personal layers in its memory, if there are any.
+
+    A tied weight is replaced under its first name only; `History.models` has it under all.
+    """
     names = [name for name in memory or () if name.startswith(LOCAL)]
     if not memory or not names:
         return params

@@ -383,3 +383,10 @@ class KeepsModels(Objective):
 @pytest.mark.parametrize("builder", [moon, feddyn])
 def test_common_keys_of_the_state_are_left_to_the_user(builder):
     assert run(build(builder, objective=KeepsModels(), seed=1)).final == run(build(builder, seed=1)).final
+
+
+@pytest.mark.parametrize("layers", [("1", ""), ("", "1")])
+def test_a_layer_stays_in_evaluation_mode_beside_another_objective(layers):
+    net = nn.Sequential(small_net(), nn.BatchNorm1d(3), nn.BatchNorm1d(3)).double()
+    final = run(build(fedavg, net, objective=[Evaluating(layer) for layer in layers])).final
+    assert [final[f"{index}.running_mean"].any() for index in (1, 2)] == [False, True]

@@ -59,7 +59,7 @@ class Transforming(rc.Extension):
         return change
 
     def _label_transforms(self, stage: Stage) -> dict[str, Transform]:
-        """Return the transforms of a stage, by a label that outlasts the addition of others."""
+        """Return the transforms of a stage, by a label that outlasts the addition of other classes."""
         found: dict[str, Transform] = {}
         counts = Counter[str]()
         for transform in self.update_transforms:

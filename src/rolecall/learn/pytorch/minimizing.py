@@ -59,7 +59,7 @@ class Minimization:
         vars(self._proximal)["mu"] = mu  # not checked: `train` takes any value
         self._net = net
         self._earlier_hooks: list[tuple[dict[int, Any], set[int]]] = []
-        self.evaluating: list[nn.Module] = []
+        self.evaluating: set[nn.Module] = set()
         """The layers that `on_start` has put in evaluation mode."""
         self._drawing = nullcontext if stream is None else stream.drawing
         self._penalizing = self._select("penalty")
@@ -92,25 +92,22 @@ class Minimization:
             self._net.train()
         training = [layer for layer in self._net.modules() if layer.training]
         self._earlier_hooks = [(each, set(each)) for layer in self._net.modules() for each in list_hook_tables(layer)]
-        self._call("on_start")
-        if self._net.training:  # `net.eval()` serves a pass over the data, not the training that follows
-            self.evaluating = [layer for layer in training if not layer.training]
-        else:
+        for objective in self._select("on_start"):
+            with self._drawing():
+                objective.on_start(self._net, self.context)
+            if self._net.training:  # `net.eval()` serves a pass over the data, not the training that follows
+                self.evaluating.update(layer for layer in training if not layer.training)
             for layer in training:
-                layer.training = True
+                layer.training = layer not in self.evaluating
 
     def finish(self) -> None:
         """Call `on_end`, and remove the hooks added since `start`: their reference cycles would keep the module."""
-        self._call("on_end")
+        for objective in self._select("on_end"):
+            with self._drawing():
+                objective.on_end(self._net, self.context)
         for table, earlier in self._earlier_hooks:
             for key in table.keys() - earlier:
                 del table[key]
-
-    def _call(self, method: str) -> None:
-        """Call `on_start` or `on_end` of each objective."""
-        for objective in self._select(method):
-            with self._drawing():
-                getattr(objective, method)(self._net, self.context)
 
     def add_penalties(self, loss: torch.Tensor, inputs: Any, outputs: Any, targets: Any, share: float) -> torch.Tensor:
         """Return the loss of a batch plus `share` times each penalty."""
