@@ -104,6 +104,22 @@ def test_a_finished_run_is_not_the_result_of_a_changed_application(run, rolecall
     assert run() == {**first, "tested": []}
 
 
+def test_a_finished_run_is_not_the_result_of_another_server_optimizer(run, rolecall):
+    study = "from rolecall.learn import FedAvgM" + STUDY.replace("clients=2", "clients=2, optimizer=FedAvgM(0.5)")
+    edit(study)
+    first = run()
+    assert run() == {**first, "tested": []}
+    edit(study.replace("0.5", "0.25"))
+    done = rolecall("run", "study.py", "--resume", "last")
+    assert done.code == 2 and "the application differs" in done.err
+
+    edit(study)
+    [file] = Path("runs").glob("*/app.yaml")
+    earlier, count = re.subn(r"\{\$object: [^}]*\}", "{$live: FedAvgM}", file.read_text())
+    file.write_text(earlier)
+    assert count == 1 and run() == {**first, "tested": []}
+
+
 def test_a_directory_named_last_can_be_resumed(run, rolecall):
     Path("study.py").write_text(STUDY.replace(", test=read(9)", ""))  # app.yaml cannot hold a data set
     first = run()

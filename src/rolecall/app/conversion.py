@@ -67,10 +67,14 @@ class _Representer(SafeRepresenter):
         needs_quotes = _LINE_ENDS.search(data) or data.startswith((":", "?"))  # ruamel cannot read its own {:0: x}
         return self.represent_scalar(_TAG + "str", data, style='"' if needs_quotes else None)
 
+    def mapping(self, data: dict[Any, Any]) -> Any:
+        return self.represent_mapping(_TAG + "map", data, flow_style=is_packed(data) or None)
+
 
 for _kind in ("timestamp", "value"):
     _Constructor.add_constructor(_TAG + _kind, SafeConstructor.construct_yaml_str)
 _Representer.add_representer(str, _Representer.text)
+_Representer.add_representer(dict, _Representer.mapping)
 
 
 class _Yaml(YAML):

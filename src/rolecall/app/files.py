@@ -26,6 +26,7 @@ from rolecall.app.conversion import (
     shown,
     tree_of,
 )
+from rolecall.app.saved_objects import pack_small_object
 from rolecall.app.spec import App, KeyPath, SourceMap, with_source
 from rolecall.app.values import ReferenceWithDefault, plain, separate_own_parameters
 from rolecall.core.errors import ConfigError, nearest
@@ -175,13 +176,30 @@ def _from_python(path: Path) -> App:
 def save(app: App, path: str | os.PathLike[str]) -> None:
     """Write an application to a YAML file, atomically.
 
-    Live Python objects cannot be written. They are replaced by a marker such as `{$live: "list of ArrayDataset"}`, and
-    running the file reports that the object must be passed from Python.
+    Objectives, transforms and rolecall's own objects are written if they consist of plain settings. Other Python
+    objects are replaced by a marker such as `{$live: "list of ArrayDataset"}`, and running the file reports that the
+    object must be passed from Python.
     """
-    text, path = dump(_with_public_paths(written(app))), Path(path)
+    text, path = _render(app), Path(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     warn_of_other_format(path, "YAML", ".yaml", ".yml")
     write_whole(path, [text.encode()])
+
+
+def is_saved_as(app: App, content: bytes) -> bool:
+    """Return whether `save` writes this for an application, or did so when it had a marker for every object."""
+    return content == _render(app).encode() or content == dump(_with_public_paths(written(app))).encode()
+
+
+def _render(app: App) -> str:
+    tables: dict[int, list[Any] | None] = {}
+
+    def mark(value: Any) -> dict[str, Any]:
+        if id(value) not in tables:
+            tables[id(value)] = pack_small_object(value)
+        return _live(value) if tables[id(value)] is None else {"$object": tables[id(value)]}
+
+    return dump(_with_public_paths(written(app, mark)))
 
 
 def _with_public_paths(tree: Any, path: KeyPath = ()) -> Any:

@@ -19,7 +19,7 @@ import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.parameters import BuilderParameters
-from rolecall.architectures.base.families.elements import AnyData, AnyModel, instance
+from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.peers import PEERS, Related, TrainingSettings, assemble_peers, peers_app
 from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.peers.catching_up import CommonModel
@@ -319,7 +319,9 @@ def metropolis_hastings(degree: int, degrees: Sequence[int]) -> list[float]:
 class MixingSettings(Configurable):
     """The keywords that change how a worker combines its model with its neighbours'."""
 
-    rule: Rule | None = rc.option(None, "replaces the weighted mean of a node's and its neighbours' models: `Median()`")
+    rule: Rule | str | None = rc.option(
+        None, "replaces the weighted mean of a node's and its neighbours' models: `Median()`"
+    )
     secure: AnySecure = rc.option(
         None, '`SecureSum()` or `"secagg"`: a node learns only the weighted sum of its neighbours\' models'
     )
@@ -356,7 +358,7 @@ def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpe
     """Return the elements for `sharing`, `rule` and `secure` of a worker that mixes in lockstep."""
     elements = sharing_elements(build, static_graph=is_static, lockstep=True, reliable=build["deadline_s"] is None)
     method = read_sharing(build["sharing"], build.get("upload"))
-    if (rule := instance("rule", build.get("rule"))) is not None:
+    if (rule := build.get("rule")) is not None:
         _check_rule(rule, method)
         elements["neighbourhood_rule"] = rc.ElementSpec(value=rule)
     if build.get("secure") is not None:

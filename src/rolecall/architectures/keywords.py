@@ -72,14 +72,14 @@ class AllReduce(Peers, total=False):
     coordinator: AnyRole | None
     aggregator: AnyRole | None
     kind: Literal["ring", "butterfly", "tree"]
-    optimizer: ServerOptimizer | None
+    optimizer: ServerOptimizer | str | None
 
 
 class RNA(Peers, total=False):
     probes: int
     upload: Codec | str | None
     codec: Codec | str | None
-    optimizer: ServerOptimizer | None
+    optimizer: ServerOptimizer | str | None
 
 
 class DeDLOC(Peers, total=False):
@@ -88,7 +88,7 @@ class DeDLOC(Peers, total=False):
     bandwidths: Sequence[float]
     upload: Codec | str | None
     codec: Codec | str | None
-    optimizer: ServerOptimizer | None
+    optimizer: ServerOptimizer | str | None
 
 
 class WAGMA(Peers, total=False):
@@ -145,11 +145,11 @@ class PRSGD(Peers, total=False):
     keep_optimizer: bool
     upload: Codec | str | None
     codec: Codec | str | None
-    optimizer: ServerOptimizer | None
+    optimizer: ServerOptimizer | str | None
 
 
 class PS(ASP, total=False):
-    rule: Rule | None
+    rule: Rule | str | None
 
 
 class SSP(ASP, total=False):
@@ -171,7 +171,7 @@ class ADPSGD(Peers, total=False):
 class APDP(Servers, total=False):
     samples: int
     period_s: float | None
-    rule: Rule | None
+    rule: Rule | str | None
     shards: int
 
 
@@ -182,7 +182,7 @@ class DPSGD(Peers, total=False):
     topology: AnyTopology
     sharing: AnySharing
     upload: AnySharing
-    rule: Rule | None
+    rule: Rule | str | None
     secure: AnySecure
     adapt_first: bool
 
@@ -206,7 +206,7 @@ class FedSGD(Rounds, total=False):
     selector: AnyRole | None
     upload: AnyCodec | None
     download: AnyCodec | None
-    rule: Rule | None
+    rule: Rule | str | None
 
 
 class Gossip(Peers, total=False):
@@ -253,7 +253,7 @@ class Epidemic(Peers, total=False):
     keep_optimizer: bool
     sharing: AnySharing
     upload: AnySharing
-    rule: Rule | None
+    rule: Rule | str | None
     mode: Mode
     listen_s: float | None
 
@@ -271,14 +271,14 @@ class CoSGD(Peers, total=False):
     topology: AnyTopology | None
     sharing: AnySharing
     upload: AnySharing
-    rule: Rule | None
+    rule: Rule | str | None
     secure: AnySecure
     auxiliary: int
 
 
 class HFL(FedSGD, total=False):
     steps: int
-    optimizer: ServerOptimizer | None
+    optimizer: ServerOptimizer | str | None
     cells: int
 
 
@@ -287,7 +287,7 @@ class Ifca(LocalOnly, total=False):
     transforms: Sequence[Transform | str] | str
     aggregator: AnyRole | None
     upload: AnyCodec | None
-    rule: Rule | None
+    rule: Rule | str | None
 
 
 class FedAT(Servers, total=False):
@@ -297,8 +297,8 @@ class FedAT(Servers, total=False):
     local_steps: int | None
     mu: float
     keep_optimizer: bool
-    rule: Rule | None
-    optimizer: ServerOptimizer | None
+    rule: Rule | str | None
+    optimizer: ServerOptimizer | str | None
 
 
 class FedNova(LocalOnly, total=False):
@@ -306,8 +306,8 @@ class FedNova(LocalOnly, total=False):
     aggregator: AnyRole | None
     upload: AnyCodec | None
     download: AnyCodec | None
-    rule: Rule | None
-    optimizer: ServerOptimizer | None
+    rule: Rule | str | None
+    optimizer: ServerOptimizer | str | None
 
 
 class QFedAvg(LocalOnly, total=False):
@@ -316,7 +316,7 @@ class QFedAvg(LocalOnly, total=False):
     aggregator: AnyRole | None
     upload: AnyCodec | None
     download: AnyCodec | None
-    optimizer: ServerOptimizer | None
+    optimizer: ServerOptimizer | str | None
 
 
 Scaffold = FedNova
@@ -328,7 +328,7 @@ class FedDyn(LocalOnly, total=False):
     secure: AnySecure
     upload: AnyCodec | None
     download: AnyCodec | None
-    rule: Rule | None
+    rule: Rule | str | None
     alpha: float
 
 
@@ -363,8 +363,8 @@ class ETree(Servers, total=False):
     steps: Sequence[int]
     fraction: float
     aggregator: AnyRole | None
-    rule: Rule | None
-    optimizer: ServerOptimizer | None
+    rule: Rule | str | None
+    optimizer: ServerOptimizer | str | None
     clusters: Sequence[int]
     relocate: bool
     nodes: int | Sequence[str] | None
@@ -381,7 +381,7 @@ class Hermes(Servers, total=False):
     prefetch: bool
     validation: float | AnyDataset
     shard_memory: float | None
-    optimizer: ServerOptimizer | None
+    optimizer: ServerOptimizer | str | None
     data_server: bool | None
 
 
@@ -398,7 +398,7 @@ class FedAsync(Servers, total=False):
     local_steps: int | None
     mu: float
     keep_optimizer: bool
-    optimizer: ServerOptimizer | None
+    optimizer: ServerOptimizer | str | None
 
 
 class Moon(FedProx, total=False):
@@ -420,5 +420,5 @@ class FedBuff(Servers, total=False):
     local_steps: int | None
     mu: float
     keep_optimizer: bool
-    rule: Rule | None
-    optimizer: ServerOptimizer | None
+    rule: Rule | str | None
+    optimizer: ServerOptimizer | str | None

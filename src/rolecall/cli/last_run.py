@@ -9,11 +9,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import msgspec
 
-from rolecall.app.files import save
+from rolecall.app.files import is_saved_as
 from rolecall.app.population import compact
 from rolecall.app.spec import App
 from rolecall.cli.options import notify
@@ -64,10 +63,8 @@ class LastRun:
             return None
         if summary.status != "ok":
             return None
-        with TemporaryDirectory() as scratch:
-            save(compact(app), file := Path(scratch, "app.yaml"))
-            if file.read_bytes() == before:
-                return summary
+        if is_saved_as(compact(app), before):
+            return summary
         problem = f"{self.directory} has finished, and the application differs from the app.yaml there"
         hint = "To start a new run, omit --resume; to continue that one with the changes, raise its rounds"
         raise ConfigError("--resume last", problem, hint=hint)

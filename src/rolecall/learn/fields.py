@@ -18,6 +18,8 @@ class WithFields:
     An `rc.option` as a field's value gives it a range. A subclass changes a default by assigning a value.
     """
 
+    _is_saved_in_files = True
+
     def __init_subclass__(cls, **keywords: Any) -> None:
         super().__init_subclass__(**keywords)
         _take_options(cls)

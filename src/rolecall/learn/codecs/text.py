@@ -15,11 +15,12 @@ from rolecall.core.syntax import parse_source
 Makers: TypeAlias = Mapping[str, Callable[..., Any]]
 
 _LONGEST = 2_000
-_COLON = re.compile(r"(?<=\w):(?=[^\W\d])")  # of `module:Class`, which Python's parser reads with a dot
+# A quoted string, or the colon of `module:Class`, which Python's parser reads with a dot.
+_COLON = re.compile(r"""("(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*')|(?<=\w):(?=[^\W\d])""")
 _METHODS = (("encode", "decode"), ("share", "merge"), ("penalty", "on_end"), ("on_client", "on_server"))
 
 
-def build(text: str, kind: str, makers: Makers, arguments: Makers) -> Any:
+def build(text: str, kind: str, makers: Makers, arguments: Makers, protocol: type | None = None) -> Any:
     """Return the object that a text describes; raise `ConfigError`.
 
     Args:
@@ -27,10 +28,11 @@ def build(text: str, kind: str, makers: Makers, arguments: Makers) -> Any:
         kind: what it is, for errors.
         makers: the names that it may begin with, besides `module:Class`.
         arguments: the names that stand for objects in arguments; any other word there is a string.
+        protocol: what a `module:Class` at the beginning must implement, if it is not one of the usual parts.
     """
     where = f"{kind} {text[:100]!r}"
     try:
-        return _call(_parse(text), makers, arguments)
+        return _call(_parse(text), makers, arguments, protocol)
     except ConfigError as error:
         raise ConfigError(where, str(error)) from error
     except RolecallError:
@@ -54,7 +56,7 @@ def imported_names(text: str) -> list[str]:
 def _parse(text: str) -> ast.expr:
     if len(text) > _LONGEST:
         raise ValueError(f"it has {len(text):,} characters, at most {_LONGEST:,} are allowed")
-    tree: ast.Expression = parse_source(_COLON.sub(".", text.strip()), mode="eval")
+    tree: ast.Expression = parse_source(_COLON.sub(lambda found: found[1] or ".", text.strip()), mode="eval")
     return tree.body
 
 
@@ -62,10 +64,10 @@ def _import_name(node: ast.Attribute) -> str:
     return f"{ast.unparse(node.value)}:{node.attr}"
 
 
-def _call(node: ast.expr, makers: Makers, arguments: Makers) -> Any:
+def _call(node: ast.expr, makers: Makers, arguments: Makers, protocol: type | None = None) -> Any:
     call = node if isinstance(node, ast.Call) else ast.Call(node, [], [])
     if isinstance(call.func, ast.Attribute):
-        make = _import_class(_import_name(call.func))
+        make = _import_class(_import_name(call.func), protocol)
     elif (name := ast.unparse(call.func)) in makers:
         make = makers[name]
     else:
@@ -88,8 +90,8 @@ def _argument(node: ast.expr, arguments: Makers) -> Any:
         raise ValueError(f"{ast.unparse(node)[:100]} is not a number, a word, a list or a call") from None
 
 
-def _import_class(name: str) -> Callable[..., Any]:
-    """Return a class of codecs, sharing methods, objectives or transforms. Text can call nothing else."""
+def _import_class(name: str, protocol: type | None) -> Callable[..., Any]:
+    """Return a class of the protocol, or else of codecs, sharing methods, objectives or transforms; never another."""
     check_import(name)
     module, _, attribute = name.partition(":")
     try:
@@ -98,8 +100,11 @@ def _import_class(name: str) -> Callable[..., Any]:
         raise ValueError(f"importing {module} failed: {summary_of(error)}") from error
     if not hasattr(loaded, attribute):
         raise ValueError(f"{module} has no {attribute}.{nearest(attribute, vars(loaded))}")
-    found = getattr(loaded, attribute)
-    if not isinstance(found, type) or not any(all(hasattr(found, one) for one in pair) for pair in _METHODS):
+    found: object = getattr(loaded, attribute)
+    if protocol is not None:
+        if not isinstance(found, type) or not issubclass(found, protocol):
+            raise ValueError(f"{name} is not a class that implements rolecall.learn.{protocol.__name__}")
+    elif not isinstance(found, type) or not any(all(hasattr(found, one) for one in pair) for pair in _METHODS):
         methods = "the methods encode and decode, or share and merge"
         raise ValueError(f"{name} is not a class with {methods}, or a subclass of Objective or Transform")
     return found

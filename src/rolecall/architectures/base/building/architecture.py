@@ -30,6 +30,7 @@ from rolecall.core.options import (
 )
 from rolecall.core.randomness import is_packaged
 from rolecall.core.scores import MainMetric
+from rolecall.learn.merging_names import read_rule, read_server_optimizer
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +43,7 @@ COMMON_WORDS: Final = (
     "privacy", "objective", "transforms",
 )  # fmt: skip
 """The keywords that every builder either applies or refuses with a reason."""
+_READERS: Final = {"rule": read_rule, "optimizer": read_server_optimizer}
 
 
 class UnknownKeyword(TypeError):
@@ -187,6 +189,7 @@ class Build:
         self.defaults = {name: each.default for name, each in architecture.keywords.items()}
         self.parameters = BuilderParameters(self.name)
         self.given = {name: value for name, value in given.items() if name in self.defaults}
+        self.given |= {name: read(self.given[name]) for name, read in _READERS.items() if name in self.given}
         self._used: set[str] = set()
         self.sites = self._read_sites()
         self.adopt_own_defaults()

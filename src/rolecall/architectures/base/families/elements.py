@@ -27,7 +27,6 @@ from rolecall.learn import (
     Dataset,
     Model,
     Partition,
-    ServerOptimizer,
     SiteTable,
     TorchModel,
     hold_out,
@@ -277,14 +276,6 @@ def _adapt_batch_size(build: Build, share: rc.ElementSpec) -> None:
     else:
         name = "FULL_BATCH_SIZE" if size is FULL_BATCH_SIZE else "DEFAULT_BATCH_SIZE"
         build.defaults["batch_size"] = {"$import": f"rolecall.learn:{name}"}
-
-
-def server_optimizer(optimizer: Any) -> ServerOptimizer | None:
-    """Return what a builder was given for the server; raise `ConfigError` for an optimizer of clients."""
-    if optimizer is not None and (not isinstance(optimizer, ServerOptimizer) or hasattr(optimizer, "zero_grad")):
-        hint = "Set the clients' optimizer on their model: TorchModel(Net, optimizer='adamw')"
-        raise ConfigError("optimizer", f"{show(optimizer)} is not a server optimizer such as FedAdam()", hint=hint)
-    return instance("optimizer", optimizer)
 
 
 def instance(name: str, value: T) -> T:

@@ -9,7 +9,7 @@ import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.collectives.gradients import CommonStepping
 from rolecall.architectures.base.collectives.parts import make_dense_codec
-from rolecall.architectures.base.families.elements import has_personal_layers, server_optimizer
+from rolecall.architectures.base.families.elements import has_personal_layers
 from rolecall.architectures.base.families.peers import PEERS, Related, connect_peers, finish_peers
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
@@ -29,7 +29,7 @@ class GroupCodec(Configurable):
 class OuterOptimizer(Configurable):
     """The keyword of architectures in which all workers hold the same model after each round."""
 
-    optimizer: ServerOptimizer | None = rc.option(
+    optimizer: ServerOptimizer | str | None = rc.option(
         None, "a server optimizer, such as `FedAvgM()`, that every worker applies to the result of a round"
     )
 
@@ -53,7 +53,7 @@ def connect_groups(
         problem = "personal layers would never be trained, since workers only exchange gradients"
         raise ConfigError(build.name, problem, hint="Use prsgd, or remove local=")
     elements = {**refer_to_codec(build), **(elements or {})}
-    if (optimizer := server_optimizer(build.get("optimizer"))) is not None:
+    if (optimizer := build.get("optimizer")) is not None:
         elements["outer_optimizer"] = rc.ElementSpec(value=optimizer)
     if optimizer is not None or ("optimizer" in build.defaults and build["transforms"]):
         arguments["extensions"] = [CommonStepping]

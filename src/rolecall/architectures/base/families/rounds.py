@@ -13,11 +13,9 @@ from rolecall.architectures.base.families.common import CommonSettings, finish, 
 from rolecall.architectures.base.families.elements import (
     WorkloadElements,
     has_personal_layers,
-    instance,
     known_data,
     may_hold_out,
     prepare_workload,
-    server_optimizer,
 )
 from rolecall.architectures.base.privacy.building import Protection, check_parts, with_privacy
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator
@@ -52,15 +50,17 @@ logger = logging.getLogger(__name__)
 class Aggregation(Configurable):
     """The keywords that become elements of an aggregator."""
 
-    rule: Rule | None = option(None, "the aggregation rule, such as `Median()`; by default the architecture's mean")
-    optimizer: ServerOptimizer | None = option(None, "the server optimizer, such as `FedAdam()`")
+    rule: Rule | str | None = option(
+        None, "the aggregation rule, such as `Median()`; by default the architecture's mean"
+    )
+    optimizer: ServerOptimizer | str | None = option(None, "the server optimizer, such as `FedAdam()`")
 
 
 def aggregation_elements(build: Build, kind: str = "aggregator") -> dict[str, rc.ElementSpec]:
     """Return the elements for `rule` and `optimizer`, as far as they were given, named as a kind of role has them."""
     declared = declared_elements(build.architecture.roles[kind])
     slots = {slot.partition("_")[2]: slot for slot in ("update_rule", "server_optimizer") if slot in declared}
-    given = {"rule": instance("rule", build.get("rule")), "optimizer": server_optimizer(build.get("optimizer"))}
+    given = {word: build.get(word) for word in ("rule", "optimizer")}
     return {slots.get(word, word): rc.ElementSpec(value=value) for word, value in given.items() if value is not None}
 
 

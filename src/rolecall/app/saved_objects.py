@@ -1,0 +1,70 @@
+"""Small objects in application files, such as a rule or a transform, as the tables that nodes read too."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, Final
+
+from rolecall.app import importing
+from rolecall.core.annotations import signature_of
+from rolecall.core.exports import public_path
+from rolecall.wire.serialization.objects import NotPortable, ObjectPacker
+
+_VALUES_LIMIT: Final = 1_000
+
+
+def pack_small_object(value: Any) -> list[Any] | None:
+    """Return the table of an object that consists of a few plain settings, or None for any other."""
+    try:
+        return _pack(value)
+    except Exception:  # also of a constructor; a run must not fail because of its record
+        return None
+
+
+def _pack(value: Any) -> list[Any]:
+    packer = _SettingsPacker()
+    packer.reference(value, inline=False)
+    return packer.table
+
+
+class _SettingsPacker(ObjectPacker):
+    """Packs rolecall's objects by their public constructors, which later releases keep.
+
+    Other objects may hold data or passwords. Only those whose class sets `_is_saved_in_files` are packed, by their
+    attributes, so that saving runs no constructor of the user's.
+    """
+
+    _count = 0
+
+    def reference(self, value: Any, *, inline: bool = True) -> Any:
+        self._count += 1
+        if self._count > _VALUES_LIMIT or (isinstance(value, str) and "$" in value):
+            raise NotPortable("it is too large, or would be read as a reference")
+        found = super().reference(value, inline=inline)
+        if type(found) not in (list, type(None), bool, int, float, str):
+            raise NotPortable("it holds binary data")
+        return found
+
+    def entry_of(self, value: Any) -> list[Any]:
+        kind = type(value)
+        if kind in (list, tuple, dict) or inspect.isclass(value) or inspect.isfunction(value):
+            return super().entry_of(value)
+        if kind.__module__.startswith("rolecall."):
+            return ["called", self.name_of(kind), [], self._pairs(_find_arguments(value).items()), None, [], []]
+        if getattr(kind, "_is_saved_in_files", False):
+            return super().entry_of(value)
+        raise NotPortable("it is not a setting")
+
+    def name_of(self, value: Any) -> str:
+        if (name := importing.reference(value)) is None:
+            raise NotPortable("it cannot be imported")
+        return public_path(name)
+
+
+def _find_arguments(value: Any) -> dict[str, Any]:
+    """Return the arguments that construct an object with the same attributes; raise an error if there are none."""
+    attributes = _pack(vars(value))  # first, since it rules out models and data
+    arguments = {name: vars(value)[name] for name in signature_of(type(value)).parameters}
+    if _pack(vars(type(value)(**arguments))) != attributes:
+        raise NotPortable("its arguments do not determine it")
+    return arguments

@@ -1,0 +1,126 @@
+"""Rules, server optimizers, objectives and transforms as text, and in saved applications."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures import dpsgd, etree, fedavg, fedbuff, hfl, ifca, prsgd
+from rolecall.learn.models import MLP
+
+MODEL = rc.ElementSpec(MLP, options={"hidden": 4, "dataset": "digits"})
+
+
+class Shrink(learn.Transform):
+    factor: float = 0.5
+    note: object = ("a", 1)
+
+    def __post_init__(self):
+        self.factor /= 2  # a second construction would halve it again
+
+    def on_client(self, change, context):
+        return change * self.factor
+
+
+class Decay(learn.Objective):
+    weight: float = 0.1
+    label: str = ""
+
+    def penalty(self, net, inputs, outputs, context):
+        return self.weight * outputs.square().mean()
+
+
+class Pick:
+    def __init__(self, index, password=""):
+        self.index, self.password = index, password
+
+    def __call__(self, updates):
+        return updates[self.index].params
+
+
+def build(module=fedavg, **options):
+    return module.app(MODEL, "digits", **{"clients": 6, "rounds": 2, "batch_size": 128, "seed": 1} | options)
+
+
+def train(app, engine="sim", **options):
+    return rc.run_sync(app, engine=engine, **options).final.digest()
+
+
+@pytest.mark.parametrize(
+    ("module", "word", "text", "part"),
+    [
+        (fedavg, "rule", "trimmed_mean(0.4)", learn.TrimmedMean(0.4)),
+        (fedavg, "optimizer", "fedadagrad(lr=0.01)", learn.FedAdagrad(0.01)),
+        (dpsgd, "rule", "median", learn.Median()),
+        (ifca, "rule", "weighted_mean(loss)", learn.WeightedMean("loss")),
+        (prsgd, "optimizer", "fedavgm(0.5, beta=0.1)", learn.FedAvgM(0.5, 0.1)),
+        (hfl, "transforms", "sign_flip([2], 3)", learn.SignFlip([2], 3)),
+        (etree, "transforms", f"{__name__}:Shrink(0.3)", Shrink(0.3)),
+        (fedbuff, "objective", f"{__name__}:Decay(2)", Decay(2)),
+    ],
+)
+def test_text_object_and_saved_application_give_the_same_model(module, word, text, part, tmp_path):
+    expected = train(build(module, **{word: part}), run_dir=tmp_path / "run")
+    assert expected != train(build(module))
+    assert train(build(module, **{word: text})) == expected
+    assert train(rc.load(next(tmp_path.rglob("app.yaml")))) == expected
+
+
+def test_a_saved_application_takes_overrides_and_is_saved_again(tmp_path):
+    parts = {"rule": learn.Krum(1, 2), "transforms": [Shrink(), learn.ClipNorm(0.01)]}
+    rc.save(build(objective=Decay(), **parts), first := tmp_path / "first.yaml")
+    rc.save(rc.load(first), second := tmp_path / "second.yaml")
+    assert first.read_text() == second.read_text()
+    assert train(rc.load(second), overrides=["objective.weight=3"]) == train(build(objective=Decay(3), **parts))
+
+
+def make_edited_optimizer():
+    optimizer = learn.FedAdagrad()
+    optimizer.beta2 = 0.5  # no argument sets it
+    return optimizer
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"rule": Pick(0, password="hunter2")},
+        {"optimizer": make_edited_optimizer()},
+        *(
+            {"transforms": Shrink(note=note)}
+            for note in (torch.ones(2), np.ones(2), b"x", "${lr}", [0] * 2_000, lambda: 0, Pick(0, "hunter2"))
+        ),
+    ],
+)
+def test_other_objects_stay_live(options, tmp_path):
+    rc.save(build(**options), file := tmp_path / "app.yaml")
+    assert "hunter2" not in file.read_text()
+    with pytest.raises(rc.errors.ConfigError, match="live object"):
+        rc.load(file)
+
+
+def test_text_names_a_rule_of_the_user_or_none():
+    assert train(build(rule=f"{__name__}:Pick(2)")) == train(build(rule=Pick(2)))
+    assert train(build(rule="none", optimizer="none")) == train(build())
+
+
+def test_a_colon_in_a_quoted_argument_is_kept():
+    assert build(objective=f"{__name__}:Decay(label='site:north')").parameters["objective"]["label"] == "site:north"
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"rule": "medain"}, "Did you mean 'median'"),
+        ({"rule": [learn.Median()]}, "found list"),
+        ({"rule": "pathlib:Path"}, "not a class that implements rolecall.learn.Rule"),
+        ({"rule": "median", "secure": "secagg"}, "Median"),
+        ({"optimizer": "adamw"}, "clients' optimizer"),
+        ({"optimizer": "fedadam(rate=1)"}, "rate"),
+    ],
+)
+def test_an_invalid_part_is_refused_by_the_builder(options, message):
+    with pytest.raises(rc.errors.ConfigError, match=message):
+        build(**options)
