@@ -16,7 +16,7 @@ import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
 from rolecall.architectures.base.training.testers import PeriodicTests
 from rolecall.architectures.fedavg import FEDAVG, assemble_variant
@@ -43,7 +43,9 @@ class ClusterTrainer(PersonalTrainer):
         mine = (personal(model, self.training.memory) for model in models)
         losses = [(await self.compute(self.model.evaluate, m, self.data, cost=len(self.data) / 3)).loss for m in mine]
         if not (known := [index for index, loss in enumerate(losses) if not math.isnan(loss)]):
-            raise rc.errors.CallerError(f"{self.id}: no cluster's model has a loss. The model's test must return one.")
+            raise rc.errors.CallerError(
+                f"{self.id}: no cluster's model has a loss. It is missing or NaN; check the data."
+            )
         index = min(known, key=lambda index: (losses[index], (index - preferred) % len(models)))
         self.own.params = models[index]
         return index
@@ -85,7 +87,11 @@ class ClusterCoordinator(PersonalCoordinator):
         state.models = models
         if isinstance(self, PeriodicTests) and self.is_test_due(round):  # clients are tested with their choice
             await self._offer(self.trainers.within(quorum=0, deadline_s=self.deadline_s), round)
-        return models[max(range(self.clusters), key=[*state.of.values()].count)]
+        sizes = [*map([*state.of.values()].count, range(self.clusters))]
+        if 0 in sizes and (len(state.of) >= len(self.trainers) or round == self.rounds):
+            text = "round %d: a cluster has no client (sizes: %s), and may stay empty. Try another seed or clusters=."
+            warn_once(self, "empty", text, round, sizes)
+        return models[sizes.index(max(sizes))]
 
     def get_client_model(self, who: rc.RoleId) -> Tensors | None:
         """Return the model of the cluster in which a client has trained last, if any."""

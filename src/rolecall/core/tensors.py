@@ -403,7 +403,9 @@ class Tensors(Mapping[str, Array]):
         if (device := _find_device(operands)) and (found := device.combine(operands, op, number)) is not None:
             return cast("Self", found)
         right = map(widen, self._layout.sizes, operands[1]._buffers) if number is None else repeat(number)
-        left = map(widen, self._layout.sizes, self._buffers)
+        left: Iterable[Array] = map(widen, self._layout.sizes, self._buffers)
+        if number and not 2**-14 <= abs(number) <= 65_504:  # numpy would convert the number to float16 first
+            left = (each.astype(np.float32) if each.dtype == np.float16 else each for each in left)
         results = map(narrow, self._layout.sizes, map(op, left, right))
         return self._of(self._layout, tuple(results))
 

@@ -112,7 +112,7 @@ class Objective(WithFields):
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
         """Change the `.grad` of the parameters that an optimizer is about to update, in any training loop.
 
-        It runs under `torch.no_grad()`, after clipping. Parameters without a gradient are not included.
+        It runs under `torch.no_grad()`, after clipping. A parameter that the batch has not used has a zero gradient.
         """
 
     def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -9,6 +10,7 @@ from torch import nn
 
 from rolecall.core.errors import ConfigError
 from rolecall.learn.pytorch.internals import tree_leaves
+from rolecall.learn.pytorch.language import is_seq2seq
 from rolecall.learn.pytorch.losses import scores
 from rolecall.learn.pytorch.reading import Inputs, run
 
@@ -85,6 +87,13 @@ class HeadWatch:
         finally:
             for hook in watch._hooks.values():
                 hook.remove()
+
+    def flatten(self, features: torch.Tensor, inputs: Inputs) -> torch.Tensor:
+        """Return a row for each sample, with zeros for the tokens that the `attention_mask` of the inputs excludes."""
+        mask = inputs.get("attention_mask") if isinstance(inputs, Mapping) and not is_seq2seq(self._module) else None
+        if isinstance(mask, torch.Tensor) and mask.shape == features.shape[:-1]:
+            features = features.masked_fill(mask[..., None] == 0, 0)
+        return features.flatten(1)
 
 
 def _list_nodes(outputs: Any) -> list[Any]:

@@ -62,7 +62,7 @@ class Minimization:
         self.evaluating: set[nn.Module] = set()
         """The layers that `on_start` has put in evaluation mode."""
         self._drawing = nullcontext if stream is None else stream.drawing
-        self._penalizing = self._select("penalty")
+        self.penalizing = self._select("penalty")
         self._adjusting = self._select("adjust_gradients")
         self.changes_gradients = bool(self._adjusting or mu)
         shared = {name: value.detach() for name, value in name_parameters(net).items() if name in entries.shared}
@@ -112,7 +112,7 @@ class Minimization:
     def add_penalties(self, loss: torch.Tensor, inputs: Any, outputs: Any, targets: Any, share: float) -> torch.Tensor:
         """Return the loss of a batch plus `share` times each penalty."""
         self.context.targets = targets
-        for objective in self._penalizing:
+        for objective in self.penalizing:
             with self._drawing():
                 found: object = objective.penalty(self._net, inputs, outputs, self.context)
             if found is None or (isinstance(found, int | float) and found == 0):

@@ -565,6 +565,7 @@ class TorchModel:
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.client_state import pack_state
         from rolecall.learn.pytorch.minimizing import warn_of_short_training
+        from rolecall.learn.pytorch.opacus_noise import require_plain_gradients
 
         data = dataset_of(data)
         batch_size = self._batching.batch_size(data, batch_size)
@@ -577,6 +578,7 @@ class TorchModel:
         backward = self._backward_by_lightning if self._is_lightning else self._backward
         with self._steered(params, data, context, call, call.memory) as (lent, steering):
             module = lent.module
+            require_plain_gradients(lent.list_parameters(), self._optimizer)
             samples, loss = backward(lent, steering, data, batch_size, step, seed)
             if call:
                 warn_of_short_training(call, 0)

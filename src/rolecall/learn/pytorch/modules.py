@@ -6,7 +6,9 @@ import copy
 import copyreg
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import update_wrapper
+from types import FunctionType, MethodType
 from typing import Any
 
 import torch
@@ -16,6 +18,7 @@ from torch.nn.parameter import is_lazy
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom, states
 from rolecall.learn.pytorch.internals import find_uncompiled, name_parameters
+from rolecall.learn.pytorch.notices import warn_once
 
 _INITIAL = 0  # a purpose of a seed
 _ATOMS = frozenset((type(None), bool, int, float, str))
@@ -68,8 +71,35 @@ def copied(module: nn.Module) -> nn.Module:
     if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
         hint = "Give the nn.Module that it was made from, and script the trained one"
         raise ConfigError("TorchModel", "a module of torch.jit cannot be copied for training", hint=hint)
+    _warn_of_closures(module)
     kept = (tensor for part in module.modules() for tensor in _tensors(vars(part)) if not tensor.is_leaf)
     return duplicate(module, {id(tensor): tensor.detach().clone() for tensor in kept})
+
+
+def _warn_of_closures(module: nn.Module) -> None:
+    """Warn of functions in attributes that use the module's own parameters: copies share such functions."""
+    for part in module.modules():
+        for name, value in vars(part).items():
+            if type(value) is FunctionType and not set(module.parameters()).isdisjoint(_find_enclosed(value, part)):
+                warn_once(
+                    f"{type(part).__name__}.{name} is a function that refers to layers of the original module. Clients "
+                    "train copies, so layers that it calls are not trained. Make it a method or a submodule; to "
+                    "compile, give torch.compile the module, not its forward."
+                )
+
+
+def _find_enclosed(function: FunctionType, owner: nn.Module) -> Iterator[nn.Parameter]:
+    """Yield the trainable parameters in a function's closure; of its `owner`, only in the attributes that it names."""
+    used: list[object] = [getattr(function, "__wrapped__", None)]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # an empty cell
+            used.append(cell.cell_contents)
+    if any(each is owner for each in used):
+        named = (*owner.named_children(), *owner.named_parameters(recurse=False))
+        used += [value for name, value in named if name in function.__code__.co_names]
+    for each in (one.__self__ if isinstance(one, MethodType) else one for one in used if one is not owner):
+        found = each.parameters() if isinstance(each, nn.Module) else [each] if isinstance(each, nn.Parameter) else []
+        yield from (parameter for parameter in found if parameter.requires_grad)
 
 
 def duplicate(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.Module:
@@ -112,7 +142,7 @@ def _copy_state(state: Any, memo: dict[int, Any]) -> Any:
     for name, value in state.items():
         kind = type(value)
         if name in _TABLES and kind in (OrderedDict, dict, set) and not value:
-            made[name] = kind()
+            made[name] = memo.setdefault(id(value), kind())  # the handle of a hook refers to empty tables too
         elif kind not in _ATOMS:
             made[name] = _deepcopy(value, memo)
     return made

@@ -1,14 +1,38 @@
-"""A warning for Opacus's optimizers, whose noise by default comes from the generator that the run's seed decides."""
+"""Checks for Opacus's optimizers, which replace the gradients, and by default take their noise from the run's seed."""
 
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable, Iterable
 
 import torch
 
+from rolecall.core.errors import ConfigError
 from rolecall.learn.pytorch.notices import warn_once
 
 _WRAPPER_FRAMES = 12
+
+
+def is_opacus_optimizer(optimizer: object) -> bool:
+    """Return whether this is a `DPOptimizer`, whose step overwrites `.grad` and then steps an inner optimizer."""
+    return hasattr(optimizer, "original_optimizer") and hasattr(optimizer, "noise_multiplier")
+
+
+def require_plain_gradients(parameters: list[torch.nn.Parameter], make_optimizer: Callable[..., object]) -> None:
+    """Raise `ConfigError` if gradients are about to be sent that the model's optimizer was meant to protect."""
+    is_per_sample = any(hasattr(parameter, "grad_sample") for parameter in parameters)
+    if is_per_sample and is_opacus_optimizer(make_optimizer(parameters.copy(), 0.1)):
+        problem = "Opacus acts in a step, so exchanged gradients would be neither clipped nor noised"
+        raise ConfigError("optimizer", problem, hint="Use an architecture whose clients make steps, such as fedavg")
+
+
+def warn_of_penalties(objectives: Iterable[object]) -> None:
+    """Warn that Opacus keeps only the gradients that pass through the outputs of layers."""
+    for each in objectives:
+        warn_once(
+            f"Opacus drops any part of {type(each).__name__}.penalty that is computed directly from the weights. "
+            "Add such a term in adjust_gradients instead."
+        )
 
 
 def warn_of_seeded_noise(optimizer: object) -> None:

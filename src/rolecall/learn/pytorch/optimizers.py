@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import Any, Protocol, TypeAlias
@@ -23,8 +23,9 @@ from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
+from rolecall.learn.pytorch.line_search import AddedLoss
 from rolecall.learn.pytorch.minimizing import Minimization
-from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, warn_of_seeded_noise
+from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, is_opacus_optimizer, warn_of_seeded_noise
 from rolecall.learn.pytorch.residence import capture, copy_values
 
 Parameters: TypeAlias = Iterable[nn.Parameter]
@@ -147,6 +148,7 @@ class Stepper:
         self._parameters = [*(module.parameters() if parameters is None else parameters)]
         self._module = None if type(module).zero_grad is nn.Module.zero_grad else module
         self.is_custom = not type(optimizer).__module__.startswith(("torch.", "rolecall."))
+        self.replaces_gradients = self.is_custom and is_opacus_optimizer(optimizer)
         warn_of_seeded_noise(optimizer)
 
     def zero_grad(self) -> None:
@@ -157,9 +159,11 @@ class Stepper:
         for parameter in self._parameters:  # a third of the time of torch's zero_grad
             parameter.grad = None
 
-    def step(self) -> None:
+    def step(self, steering: Steering | None = None) -> None:
+        """Make a step; `steering` acts at that of the inner optimizer, for one that `replaces_gradients`."""
         restore_sparse_gradients(self._optimizer)
-        self._optimizer.step()
+        with nullcontext() if steering is None else steering.of_any_optimizer():
+            self._optimizer.step()
 
 
 class Steering:
@@ -226,6 +230,9 @@ class Steering:
 
     @torch.no_grad()
     def _change_gradients(self, stepped: dict[str, Any]) -> None:
+        skipped = [parameter for parameter in stepped.values() if parameter.grad is None]
+        for parameter in skipped:  # the added terms do not depend on the branch that a batch takes
+            parameter.grad = torch.zeros_like(parameter)
         if self.minimization is not None:
             self.minimization.adjust_gradients(stepped)
         for name, parameter in stepped.items():
@@ -236,6 +243,9 @@ class Steering:
                 parameter.grad += self._added[name].to(parameter)
         if self.minimization is not None:
             self.minimization.add_proximal_term(stepped)
+        for parameter in skipped:
+            if parameter.grad is not None and not parameter.grad.any():
+                parameter.grad = None  # else weight decay would shrink what is never used
 
     @property
     def steps(self) -> int:
@@ -267,7 +277,7 @@ class Steering:
         """Raise `CallerError` where something was to be added to gradients, and no optimizer has made a step."""
         if not self.steps and (self._added or (self.minimization and self.minimization.changes_gradients)):
             problem = "train= made no step of a torch optimizer, so the algorithm could not correct its gradients"
-            raise CallerError(f"TorchModel: {problem}. Make the steps with one of torch.optim.")
+            raise CallerError(f"TorchModel: {problem}. Step the given module, not a copy, with one of torch.optim.")
 
     def before(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
         """Add before a step of an optimizer, or after each call of the closure that computes its gradients.
@@ -290,10 +300,15 @@ class Steering:
         if closure is None:
             self._add_once(optimizer, parameters)
             return None
+        add = partial(self._add_once, optimizer, parameters)
+        searches = self.is_needed and any(group.get("line_search_fn") for group in optimizer.param_groups)
+        added = AddedLoss(parameters, add) if searches else None
 
         def steered() -> Any:
             loss = closure()
-            self._add_once(optimizer, parameters)
+            if added is not None:
+                return loss + added.add_terms()
+            add()
             return loss
 
         return (optimizer, steered, *args[2:]), {name: value for name, value in kwargs.items() if name != "closure"}

@@ -30,6 +30,7 @@ from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
 from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import WorkingCopy, memories
+from rolecall.learn.pytorch.opacus_noise import warn_of_penalties
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
 from rolecall.learn.pytorch.residence import capture, copy_values
@@ -115,6 +116,8 @@ def train(
     These are of the outputs that training has computed anyway, while the module changed.
     """
     minimization = None if steering is None else steering.minimization
+    if minimization is not None and optimizer.replaces_gradients:
+        warn_of_penalties(minimization.penalizing)
     set_training_mode(lent, minimization)
     module, parameters = lent.module, lent.list_parameters()
     reader = BatchReader(data, module, parameters=parameters)
@@ -130,10 +133,10 @@ def train(
             mean.add(*_backward(module, reader, batch, loss, stream, technique, minimization, measurement))
             _require_gradients(module, parameters)
             technique.clip(module)
-            if steering is not None:
+            if steering is not None and not optimizer.replaces_gradients:
                 steering.add(parameters)
             with stream.drawing() if optimizer.is_custom else nullcontext():
-                optimizer.step()
+                optimizer.step(steering if optimizer.replaces_gradients else None)
             steps += 1
     return steps, samples, mean.value, measurement.values()
 

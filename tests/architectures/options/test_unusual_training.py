@@ -1,0 +1,168 @@
+"""Corrections and objectives with skipped parameters, line searches, Opacus, hooks, closures and padding."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import StackDataset, TensorDataset
+
+import rolecall as rc
+from rolecall.architectures import ditto, fedavg, feddyn, fedprox, fedsgd, ifca, moon, scaffold
+from rolecall.learn import Objective, ProximalTerm, TorchModel
+
+pytestmark = pytest.mark.filterwarnings("ignore:Full backward hook")
+
+X = torch.randn(12, 3, generator=torch.Generator().manual_seed(0))
+SITES = [TensorDataset(X, X[:, :1] * slope + 1) for slope in (2.0, -1.0)]
+
+
+def run(builder, model, sites=SITES, **options):
+    app = builder.app(model, [(site, site) for site in sites], **{"rounds": 3, "seed": 1} | options)
+    return rc.run_sync(app, engine="sim")
+
+
+class Branching(nn.Module):
+    def __init__(self, skips):
+        super().__init__()
+        self.skips = skips
+        self.usual, self.rare, self.spare = (nn.Parameter(torch.ones(1)) for _ in range(3))
+
+    def forward(self, x):
+        return self.usual * (1 - x) + (0 if self.skips and not x.any() else self.rare * x)
+
+
+def own_loop(net, loader, context):
+    optimizer = torch.optim.SGD(net.parameters(), context.lr)
+    for x, y in loader:
+        optimizer.zero_grad()
+        nn.functional.mse_loss(net(x), y).backward()
+        optimizer.step()
+
+
+@pytest.mark.parametrize("train", [None, own_loop])
+@pytest.mark.parametrize("builder", [fedprox, scaffold, feddyn, ditto])
+def test_a_skipped_parameter_is_corrected_like_one_with_a_zero_gradient(builder, train):
+    sites = [TensorDataset(x := (torch.arange(6) < used).float()[:, None], x * used) for used in (5, 2, 0)]
+    models = (TorchModel(Branching(skips), loss="mse", train=train) for skips in (False, True))
+    zero, skipped = (run(builder, model, sites, batch_size=1) for model in models)
+    assert skipped.final == zero.final and dict(skipped.models) == dict(zero.models)
+
+
+@pytest.mark.parametrize("builder", [fedprox, scaffold, feddyn])
+def test_a_parameter_that_is_never_used_is_not_decayed(builder):
+    sites = [TensorDataset(X[:, :1], X[:, 1:2])] * 2
+    assert run(builder, TorchModel(Branching(True), loss="mse", weight_decay=0.5), sites).final["spare"] == 1
+
+
+@pytest.mark.parametrize("term", [{"mu": 2.0}, {"objective": ProximalTerm(2.0)}])
+def test_a_line_search_finds_the_minimum_of_the_corrected_loss(term):
+    x, y = (each.double() for each in SITES[0].tensors)
+
+    def solve(net, loader, context):
+        def closure():
+            net.zero_grad()
+            (loss := nn.functional.mse_loss(net(x), y)).backward()
+            return loss
+
+        return torch.optim.LBFGS(net.parameters(), max_iter=50, line_search_fn="strong_wolfe").step(closure).item()
+
+    model = TorchModel(lambda: nn.Linear(3, 1, bias=False).double(), train=solve, loss="mse", seed=1)
+    start, control = model.parameters().torch()["weight"].T, torch.tensor([[9.0, -2.0, 1.0]], dtype=torch.float64)
+    update = model.train(model.parameters(), SITES[0], control=rc.Tensors({"weight": control}), **term).update
+    exact = torch.linalg.solve(x.T @ x / 6 + 2 * torch.eye(3), x.T @ y / 6 + 2 * start - control.T)
+    torch.testing.assert_close(update.params.torch()["weight"].T, exact, atol=1e-4, rtol=0)
+    assert update.loss == pytest.approx(nn.functional.mse_loss(x @ start, y).item())
+
+
+def make_private_model(limit):
+    from opacus import GradSampleModule
+    from opacus.optimizers import DPOptimizer
+
+    def optimize(parameters, lr):
+        inner = torch.optim.SGD(parameters, lr)
+        return DPOptimizer(inner, noise_multiplier=0, max_grad_norm=limit, expected_batch_size=len(X))
+
+    return TorchModel(lambda: GradSampleModule(nn.Linear(3, 1)), optimizer=optimize, loss="mse", seed=1)
+
+
+@pytest.mark.parametrize("builder", [fedprox, feddyn])
+def test_opacus_without_noise_or_clipping_keeps_the_corrections(builder):
+    plain = run(builder, TorchModel(lambda: nn.Linear(3, 1), loss="mse", seed=1), epochs=3).final
+    private = run(builder, make_private_model(1e6), epochs=3).final
+    assert private["_module.weight"] == pytest.approx(plain["weight"], abs=1e-6)
+
+
+def test_the_control_variate_is_the_gradient_that_opacus_has_clipped():
+    model = make_private_model(0.01)
+    assert 0 < model.train(model.parameters(), SITES[0], control=model.parameters() * 0).update.extra.norm() <= 0.01
+
+
+def test_a_gradient_that_opacus_has_not_processed_is_not_sent():
+    with pytest.raises(rc.errors.RolecallError, match="neither clipped nor noised"):
+        run(fedsgd, make_private_model(1.0))
+
+
+def test_a_penalty_with_opacus_warns(caplog):
+    class WeightPenalty(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            return sum(each.square().sum() for each in net.parameters())
+
+    run(fedavg, make_private_model(1.0), objective=WeightPenalty())
+    assert "WeightPenalty.penalty" in caplog.text
+
+
+def test_a_module_may_keep_the_handle_of_a_hook():
+    net = nn.Linear(3, 1)
+    handle = net.register_forward_hook(lambda layer, inputs, outputs: outputs * 2)
+    expected = run(fedavg, TorchModel(net, loss="mse")).final
+    net.handle = handle
+    assert run(fedavg, TorchModel(net, loss="mse")).final == expected
+
+
+def test_a_closure_over_trained_layers_warns(caplog):
+    class Enclosing(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.body, self.factor = (body := nn.Linear(3, 1)), 2
+            method = body.forward
+            self.by_name = lambda x: self.body(x).relu()
+            self.by_layer = lambda x: body(x).relu()
+            self.by_method = lambda x: method(x).relu()
+            self.harmless = lambda x: x * self.factor
+
+    TorchModel(Enclosing())
+    assert all(f"Enclosing.by_{way}" in caplog.text for way in ("name", "layer", "method"))
+    assert "harmless" not in caplog.text
+
+
+class Tagger(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.words, self.head = nn.Embedding(9, 4), nn.Linear(4, 2)
+
+    def forward(self, input_ids, attention_mask):
+        return (self.head(self.words(input_ids)) * attention_mask[..., None]).sum(1)
+
+
+def test_moon_ignores_masked_padding():
+    def train(builder, padding):
+        ids = nn.functional.pad(torch.arange(1, 9).reshape(4, 2), (0, padding))
+        sites = [StackDataset(input_ids=ids, attention_mask=ids > 0, labels=torch.arange(4) // n % 2) for n in (1, 2)]
+        return run(builder, Tagger, sites, epochs=3).final
+
+    assert train(moon, 0).distance(train(moon, 6)) < train(moon, 0).distance(train(fedavg, 0)) / 100
+
+
+def test_ifca_warns_of_a_cluster_without_clients(caplog):
+    model = TorchModel(lambda: nn.Linear(3, 1), loss="mse")
+    run(ifca, model)
+    assert "no client" not in caplog.text
+    run(ifca, model, SITES * 2, clusters=5)
+    assert caplog.text.count("no client") == 1
+
+
+@pytest.mark.parametrize(("value", "factor"), [(0.01, 1e5), (6e4, 1e-8)])
+def test_a_half_precision_change_is_scaled_by_a_factor_beyond_its_range(value, factor):
+    change = torch.tensor([0, value], dtype=torch.float16)
+    assert (rc.Tensors({"w": change}) * factor)["w"].tolist() == (change * factor).tolist()
