@@ -25,6 +25,11 @@ class Shrink(learn.Transform):
         return change * self.factor
 
 
+class Reporting(Shrink):
+    def __post_init__(self):
+        self._token = "hunter2"
+
+
 class Decay(learn.Objective):
     weight: float = 0.1
     label: str = ""
@@ -56,7 +61,7 @@ def train(app, engine="sim", **options):
         (fedavg, "optimizer", "fedadagrad(lr=0.01)", learn.FedAdagrad(0.01)),
         (dpsgd, "rule", "median", learn.Median()),
         (ifca, "rule", "weighted_mean(loss)", learn.WeightedMean("loss")),
-        (prsgd, "optimizer", "fedavgm(0.5, beta=0.1)", learn.FedAvgM(0.5, 0.1)),
+        (prsgd, "optimizer", "FedAvgM(0.5, beta=0.1)", learn.FedAvgM(0.5, 0.1)),
         (hfl, "transforms", "sign_flip([2], 3)", learn.SignFlip([2], 3)),
         (etree, "transforms", f"{__name__}:Shrink(0.3)", Shrink(0.3)),
         (fedbuff, "objective", f"{__name__}:Decay(2)", Decay(2)),
@@ -87,6 +92,7 @@ def make_edited_optimizer():
     "options",
     [
         {"rule": Pick(0, password="hunter2")},
+        {"transforms": Reporting()},
         {"optimizer": make_edited_optimizer()},
         *(
             {"transforms": Shrink(note=note)}
@@ -118,6 +124,7 @@ def test_a_colon_in_a_quoted_argument_is_kept():
         ({"rule": "pathlib:Path"}, "not a class that implements rolecall.learn.Rule"),
         ({"rule": "median", "secure": "secagg"}, "Median"),
         ({"optimizer": "adamw"}, "clients' optimizer"),
+        ({"optimizer": "rmsprop"}, "clients' optimizer"),
         ({"optimizer": "fedadam(rate=1)"}, "rate"),
     ],
 )

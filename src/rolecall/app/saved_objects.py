@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 from typing import Any, Final
 
@@ -30,8 +31,8 @@ def _pack(value: Any) -> list[Any]:
 class _SettingsPacker(ObjectPacker):
     """Packs rolecall's objects by their public constructors, which later releases keep.
 
-    Other objects may hold data or passwords. Only those whose class sets `_is_saved_in_files` are packed, by their
-    attributes, so that saving runs no constructor of the user's.
+    Other objects may hold data or passwords. Only those whose class sets `_is_saved_in_files` are packed, and only
+    if all their attributes are public fields. Their attributes are stored, so that saving runs no user's constructor.
     """
 
     _count = 0
@@ -51,7 +52,7 @@ class _SettingsPacker(ObjectPacker):
             return super().entry_of(value)
         if kind.__module__.startswith("rolecall."):
             return ["called", self.name_of(kind), [], self._pairs(_find_arguments(value).items()), None, [], []]
-        if getattr(kind, "_is_saved_in_files", False):
+        if getattr(kind, "_is_saved_in_files", False) and vars(value).keys() <= _list_public_fields(kind):
             return super().entry_of(value)
         raise NotPortable("it is not a setting")
 
@@ -59,6 +60,11 @@ class _SettingsPacker(ObjectPacker):
         if (name := importing.reference(value)) is None:
             raise NotPortable("it cannot be imported")
         return public_path(name)
+
+
+def _list_public_fields(kind: type) -> set[str]:
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+    return {field.name for field in fields if field.init and field.repr and not field.name.startswith("_")}
 
 
 def _find_arguments(value: Any) -> dict[str, Any]:

@@ -189,12 +189,13 @@ class Build:
         self.defaults = {name: each.default for name, each in architecture.keywords.items()}
         self.parameters = BuilderParameters(self.name)
         self.given = {name: value for name, value in given.items() if name in self.defaults}
-        self.given |= {name: read(self.given[name]) for name, read in _READERS.items() if name in self.given}
         self._used: set[str] = set()
         self.sites = self._read_sites()
         self.adopt_own_defaults()
         for name, value in self.given.items():
             _check_keyword(self.name, name, architecture.keywords[name], value)
+            if name in _READERS and is_packaged(architecture.keywords[name].owner):
+                self.given[name] = _READERS[name](value)
         others = {name: value for name, value in given.items() if name not in self.given}
         self.own_options = {kind: self._route_to_own_role(kind, others) for kind in ROLE_KINDS if self.given.get(kind)}
         for name, value in others.items():
