@@ -42,6 +42,7 @@ class DynamicRegularizer(Objective):
 
     alpha: float = rc.option(0.1, above=0)
     least_steps = 1
+    is_additive = True
 
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
         changes = context.state.get(_SUM, {})

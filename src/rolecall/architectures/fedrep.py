@@ -31,6 +31,7 @@ class Freeze(Objective):
     """Freezes some parameters. If the user's training loop unfreezes them, their gradients are dropped."""
 
     names: Collection[str]
+    is_additive = True  # it adds nothing for the weights that move
 
     def on_start(self, net: Any, context: ObjectiveContext) -> None:
         for name, parameter in net.named_parameters():

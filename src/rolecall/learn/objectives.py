@@ -101,6 +101,11 @@ class Objective(WithFields):
 
     least_steps = 0
     """The number of optimizer steps below which it cannot affect a training; rolecall warns of shorter ones."""
+    is_additive = False
+    """Whether `adjust_gradients` only adds the gradient of a linear or quadratic term of the weights.
+
+    The built-in loop then also passes the parameters that a batch has not used, and a line search includes the term.
+    """
 
     def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:
         """Prepare a client's training. `net` is a private copy, so hooks on it need not be removed."""
@@ -112,7 +117,8 @@ class Objective(WithFields):
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
         """Change the `.grad` of the parameters that an optimizer is about to update, in any training loop.
 
-        It runs under `torch.no_grad()`, after clipping. A parameter that the batch has not used has a zero gradient.
+        It runs under `torch.no_grad()`, after clipping. Parameters without a gradient are not included, but see
+        `is_additive`.
         """
 
     def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:
@@ -124,6 +130,7 @@ class ProximalTerm(Objective):
 
     mu: float = option(0.1, minimum=0)
     least_steps = 2
+    is_additive = True
 
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], context: ObjectiveContext) -> None:
         for name, parameter in parameters.items():

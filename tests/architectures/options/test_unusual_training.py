@@ -40,11 +40,10 @@ def own_loop(net, loader, context):
         optimizer.step()
 
 
-@pytest.mark.parametrize("train", [None, own_loop])
 @pytest.mark.parametrize("builder", [fedprox, scaffold, feddyn, ditto])
-def test_a_skipped_parameter_is_corrected_like_one_with_a_zero_gradient(builder, train):
+def test_a_skipped_parameter_is_corrected_like_one_with_a_zero_gradient(builder):
     sites = [TensorDataset(x := (torch.arange(6) < used).float()[:, None], x * used) for used in (5, 2, 0)]
-    models = (TorchModel(Branching(skips), loss="mse", train=train) for skips in (False, True))
+    models = (TorchModel(Branching(skips), loss="mse") for skips in (False, True))
     zero, skipped = (run(builder, model, sites, batch_size=1) for model in models)
     assert skipped.final == zero.final and dict(skipped.models) == dict(zero.models)
 
@@ -73,6 +72,37 @@ def test_a_line_search_finds_the_minimum_of_the_corrected_loss(term):
     exact = torch.linalg.solve(x.T @ x / 6 + 2 * torch.eye(3), x.T @ y / 6 + 2 * start - control.T)
     torch.testing.assert_close(update.params.torch()["weight"].T, exact, atol=1e-4, rtol=0)
     assert update.loss == pytest.approx(nn.functional.mse_loss(x @ start, y).item())
+
+
+def test_the_users_loop_decides_which_parameters_are_stepped(caplog):
+    model = TorchModel(Branching(True), loss="mse", train=own_loop)
+    params, x = model.parameters(), torch.tensor([[1.0], [0.0]] * 4)
+    found = model.train(params, TensorDataset(x, x), batch_size=1, control=params).update.params
+    assert found["spare"] == 1 and "only some steps" in caplog.text
+
+
+class Normalize(Objective):
+    def adjust_gradients(self, parameters, context):
+        for each in parameters.values():
+            each.grad /= each.grad.norm()
+
+
+def test_an_objective_that_is_not_additive_gets_no_skipped_parameter():
+    sites = [TensorDataset(X[:, :1], X[:, 1:2])] * 2
+    assert run(fedprox, TorchModel(Branching(True), loss="mse"), sites, objective=Normalize()).final["spare"] == 1
+
+
+def test_a_line_search_warns_of_an_objective_that_is_not_additive(caplog):
+    def solve(net, loader, context):
+        def closure():
+            net.zero_grad()
+            (loss := net(X).square().mean()).backward()
+            return loss
+
+        torch.optim.LBFGS(net.parameters(), max_iter=1, line_search_fn="strong_wolfe").step(closure)
+
+    run(fedavg, TorchModel(lambda: nn.Linear(3, 1), train=solve, loss="mse"), objective=Normalize(), rounds=1)
+    assert "set is_additive" in caplog.text
 
 
 def make_private_model(limit):
@@ -129,10 +159,11 @@ def test_a_closure_over_trained_layers_warns(caplog):
             self.by_name = lambda x: self.body(x).relu()
             self.by_layer = lambda x: body(x).relu()
             self.by_method = lambda x: method(x).relu()
+            self.by_compiler = torch.compile(method, backend="eager")
             self.harmless = lambda x: x * self.factor
 
     TorchModel(Enclosing())
-    assert all(f"Enclosing.by_{way}" in caplog.text for way in ("name", "layer", "method"))
+    assert all(f"Enclosing.by_{way}" in caplog.text for way in ("name", "layer", "method", "compiler"))
     assert "harmless" not in caplog.text
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any, cast
@@ -65,6 +65,10 @@ class Minimization:
         self.penalizing = self._select("penalty")
         self._adjusting = self._select("adjust_gradients")
         self.changes_gradients = bool(self._adjusting or mu)
+        self.is_additive = all(each.is_additive for each in self._adjusting)
+        self.adds_terms = bool(mu) or any(each.is_additive for each in self._adjusting)
+        self.may_move_unused = self.adds_terms and (bool(objectives) or start is not None)
+        """Whether a term may act on a parameter that this training has not stepped, as that of `mu` alone does not."""
         shared = {name: value.detach() for name, value in name_parameters(net).items() if name in entries.shared}
         if start is not None:
             received, values = start, copy_values(start)
@@ -127,11 +131,12 @@ class Minimization:
             loss = loss + found.reshape(()) * share
         return loss
 
-    def adjust_gradients(self, parameters: Mapping[str, nn.Parameter]) -> None:
-        """Let each objective change the gradients of these parameters."""
+    def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], skipped: Collection[str]) -> None:
+        """Let each objective change the gradients of these parameters; only additive ones get the `skipped`."""
         for objective in self._adjusting:
+            given = {name: each for name, each in parameters.items() if objective.is_additive or name not in skipped}
             with self._drawing():
-                returned = cast(Any, objective).adjust_gradients(_densify(parameters), self.context)
+                returned = cast(Any, objective).adjust_gradients(_densify(given), self.context)
             if returned is not None:
                 where = f"{type(objective).__name__}.adjust_gradients"
                 raise CallerError(f"{where} returned a value, which has no effect. Change each `.grad` instead.")

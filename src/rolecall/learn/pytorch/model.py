@@ -578,7 +578,9 @@ class TorchModel:
         backward = self._backward_by_lightning if self._is_lightning else self._backward
         with self._steered(params, data, context, call, call.memory) as (lent, steering):
             module = lent.module
-            require_plain_gradients(lent.list_parameters(), self._optimizer)
+            parameters = lent.list_parameters()
+            own: Any = module.configure_optimizers if self._has_own_optimizer else None
+            require_plain_gradients(parameters, own or partial(self._optimizer, parameters.copy(), 0.1))
             samples, loss = backward(lent, steering, data, batch_size, step, seed)
             if call:
                 warn_of_short_training(call, 0)

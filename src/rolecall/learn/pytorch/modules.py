@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import copyreg
+import inspect
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -89,15 +90,16 @@ def _warn_of_closures(module: nn.Module) -> None:
 
 
 def _find_enclosed(function: FunctionType, owner: nn.Module) -> Iterator[nn.Parameter]:
-    """Yield the trainable parameters in a function's closure; of its `owner`, only in the attributes that it names."""
-    used: list[object] = [getattr(function, "__wrapped__", None)]
+    """Yield the trainable parameters in a function's closure; of a module around `owner`, only those that it names."""
+    used: list[object] = [inspect.unwrap(function, stop=inspect.ismethod), *(function.__defaults__ or ())]
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # an empty cell
             used.append(cell.cell_contents)
-    if any(each is owner for each in used):
-        named = (*owner.named_children(), *owner.named_parameters(recurse=False))
+    for outer in [each for each in used if isinstance(each, nn.Module) and owner in each.modules()]:
+        named = (*outer.named_children(), *outer.named_parameters(recurse=False))
+        used = [each for each in used if each is not outer]
         used += [value for name, value in named if name in function.__code__.co_names]
-    for each in (one.__self__ if isinstance(one, MethodType) else one for one in used if one is not owner):
+    for each in (one.__self__ if isinstance(one, MethodType) else one for one in used):
         found = each.parameters() if isinstance(each, nn.Module) else [each] if isinstance(each, nn.Parameter) else []
         yield from (parameter for parameter in found if parameter.requires_grad)
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
+from itertools import filterfalse
 
 import torch
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.randomness import is_packaged
+from rolecall.learn.pytorch.internals import tree_leaves
 from rolecall.learn.pytorch.notices import warn_once
 
 _WRAPPER_FRAMES = 12
@@ -18,17 +21,17 @@ def is_opacus_optimizer(optimizer: object) -> bool:
     return hasattr(optimizer, "original_optimizer") and hasattr(optimizer, "noise_multiplier")
 
 
-def require_plain_gradients(parameters: list[torch.nn.Parameter], make_optimizer: Callable[..., object]) -> None:
+def require_plain_gradients(parameters: list[torch.nn.Parameter], make_optimizer: Callable[[], object]) -> None:
     """Raise `ConfigError` if gradients are about to be sent that the model's optimizer was meant to protect."""
     is_per_sample = any(hasattr(parameter, "grad_sample") for parameter in parameters)
-    if is_per_sample and is_opacus_optimizer(make_optimizer(parameters.copy(), 0.1)):
+    if is_per_sample and any(map(is_opacus_optimizer, tree_leaves(make_optimizer()))):
         problem = "Opacus acts in a step, so exchanged gradients would be neither clipped nor noised"
         raise ConfigError("optimizer", problem, hint="Use an architecture whose clients make steps, such as fedavg")
 
 
 def warn_of_penalties(objectives: Iterable[object]) -> None:
     """Warn that Opacus keeps only the gradients that pass through the outputs of layers."""
-    for each in objectives:
+    for each in filterfalse(is_packaged, objectives):
         warn_once(
             f"Opacus drops any part of {type(each).__name__}.penalty that is computed directly from the weights. "
             "Add such a term in adjust_gradients instead."

@@ -25,6 +25,7 @@ from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.line_search import AddedLoss
 from rolecall.learn.pytorch.minimizing import Minimization
+from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, is_opacus_optimizer, warn_of_seeded_noise
 from rolecall.learn.pytorch.residence import capture, copy_values
 
@@ -185,6 +186,7 @@ class Steering:
         self._totals = {name: _zeros_to_sum(value) for name, value in self._added.items()}
         self._made: defaultdict[str, int] = defaultdict(int)
         self._summed: defaultdict[str, int] = defaultdict(int)
+        self._used: set[str] = set()
         self._within: list[tuple[torch.optim.Optimizer, set[torch.Tensor]]] = []
         """The optimizers whose `step` is running, outermost first, and the parameters that are steered for each."""
         self._last: dict[torch.Tensor, tuple[torch.optim.Optimizer, ref[torch.Tensor], int]] = {}
@@ -230,11 +232,9 @@ class Steering:
 
     @torch.no_grad()
     def _change_gradients(self, stepped: dict[str, Any]) -> None:
-        skipped = [parameter for parameter in stepped.values() if parameter.grad is None]
-        for parameter in skipped:  # the added terms do not depend on the branch that a batch takes
-            parameter.grad = torch.zeros_like(parameter)
+        skipped = self._fill_skipped(stepped)
         if self.minimization is not None:
-            self.minimization.adjust_gradients(stepped)
+            self.minimization.adjust_gradients(stepped, skipped)
         for name, parameter in stepped.items():
             if name in self._added and parameter.grad is not None:
                 parameter.grad = parameter.grad.to_dense()  # nn.Embedding(sparse=True)
@@ -243,9 +243,28 @@ class Steering:
                 parameter.grad += self._added[name].to(parameter)
         if self.minimization is not None:
             self.minimization.add_proximal_term(stepped)
-        for parameter in skipped:
+        for parameter in skipped.values():
             if parameter.grad is not None and not parameter.grad.any():
                 parameter.grad = None  # else weight decay would shrink what is never used
+
+    def _fill_skipped(self, stepped: dict[str, Any]) -> dict[str, Any]:
+        """Give a zero gradient to the parameters that a batch has skipped and a term may act on, and return them."""
+        if not self._added and not (self.minimization and self.minimization.adds_terms):
+            return {}
+        skipped = {name: parameter for name, parameter in stepped.items() if parameter.grad is None}
+        self._used.update(stepped.keys() - skipped.keys())
+        if self._within:  # the user's loop may have removed a gradient on purpose, or leave it to another optimizer
+            if not self._used.isdisjoint(skipped):
+                warn_once(
+                    "A parameter has a gradient in only some steps of your training loop, and the algorithm corrects "
+                    "only those. To correct all, set a missing .grad to zeros; to freeze it, use requires_grad_(False)."
+                )
+            return {}
+        if not self._added and not (self.minimization and self.minimization.may_move_unused):
+            skipped = {name: parameter for name, parameter in skipped.items() if name in self._used}
+        for parameter in skipped.values():
+            parameter.grad = torch.zeros_like(parameter)
+        return skipped
 
     @property
     def steps(self) -> int:
@@ -301,8 +320,7 @@ class Steering:
             self._add_once(optimizer, parameters)
             return None
         add = partial(self._add_once, optimizer, parameters)
-        searches = self.is_needed and any(group.get("line_search_fn") for group in optimizer.param_groups)
-        added = AddedLoss(parameters, add) if searches else None
+        added = AddedLoss(parameters, add) if self._needs_added_loss(optimizer) else None
 
         def steered() -> Any:
             loss = closure()
@@ -312,6 +330,17 @@ class Steering:
             return loss
 
         return (optimizer, steered, *args[2:]), {name: value for name, value in kwargs.items() if name != "closure"}
+
+    def _needs_added_loss(self, optimizer: torch.optim.Optimizer) -> bool:
+        if not any(group.get("line_search_fn") for group in optimizer.param_groups):
+            return False
+        if self.minimization is not None and not self.minimization.is_additive:
+            warn_once(
+                "A line search does not see what adjust_gradients changes, and may stop at a wrong point. Remove "
+                "line_search_fn or, if the objective adds a linear or quadratic term, set is_additive in its class."
+            )
+            return False
+        return bool(self._added or (self.minimization and self.minimization.adds_terms))
 
     def _add_once(self, optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
         """Add to the gradients, except to those that another optimizer has just made its step with."""
