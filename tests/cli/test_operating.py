@@ -176,6 +176,23 @@ def test_a_closed_terminal_ends_a_run_with_a_summary(start, engine):
     assert json.loads(read_record("summary.json"))["status"] == "stopped"
 
 
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_a_role_may_print_between_the_closing_of_the_terminal_and_its_signal(start, unbuffered):
+    outer, inner = os.openpty()
+    before = ["env", "--default-signal=HUP", f"PYTHONUNBUFFERED={unbuffered}"]
+    run = start("run project.py", before, stdout=inner)  # not its controlling terminal, so the kernel sends nothing
+    os.close(inner)
+    while not read_record("metrics.jsonl"):
+        os.read(outer, 65_536)
+    os.close(outer)
+    later = read_record("metrics.jsonl").count("\n") + 20
+    wait_for(lambda: run.poll() is not None or read_record("metrics.jsonl").count("\n") > later)
+    run.send_signal(signal.SIGHUP)
+    run.wait()
+    summary = json.loads(read_record("summary.json"))
+    assert (summary["status"], run.returncode) == ("stopped", 5), summary.get("error")
+
+
 def test_a_run_under_nohup_ignores_the_hangup(start):
     run = start("run project.py", ["nohup"])
     read_until(run, "working")

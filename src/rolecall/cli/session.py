@@ -305,9 +305,7 @@ class _Session:
 
     def _sink_failed(self, recording: Recording, error: Exception) -> None:
         """Stop the run, in the writer's thread, since its records cannot be written."""
-        from rolecall.runtime.hosting.event_loop import is_output_closed
-
-        if is_output_closed(error):
+        if isinstance(error, BrokenPipeError):
             self.output_closed = True
         else:
             recording.write_error = error
@@ -315,14 +313,10 @@ class _Session:
 
     def _show(self, show: Callable[[], None]) -> None:
         """Call the reporter, unless the output has lost its reader."""
-        from rolecall.runtime.hosting.event_loop import is_output_closed
-
         try:
             if not self.output_closed:
                 show()
-        except OSError as error:
-            if not is_output_closed(error):
-                raise
+        except BrokenPipeError:
             self.output_closed = True
 
     def _last_words(self, exit_code: int) -> None:

@@ -8,7 +8,6 @@ reach the wakeup descriptor of the parent's event loop.
 from __future__ import annotations
 
 import asyncio
-import errno
 import gc
 import os
 import signal
@@ -31,6 +30,7 @@ from rolecall.core.context import set_library
 from rolecall.core.errors import Aborted
 from rolecall.core.files import open_standard_streams
 from rolecall.core.randomness import lent
+from rolecall.runtime.hosting.terminal import discard_closed_terminal, tolerate_closed_terminal
 from rolecall.runtime.messaging.failures import of_a_task
 
 # ----------------------------------------------------------------------------------------------------- signal handlers
@@ -188,33 +188,12 @@ def run_aside(
 _ABORT_S: Final = 2.0
 """How long an aborted run may take to end before its process is ended."""
 _HANGUP: Final[int | None] = getattr(signal, "SIGHUP", None)
-_hung_up: Final[set[int]] = set()
 
 
 def list_stop_signals() -> list[int]:
     """Return the signals that stop a command gracefully. SIGHUP stays ignored under `nohup`."""
     hangup = [] if _HANGUP is None or signal.getsignal(_HANGUP) == signal.SIG_IGN else [_HANGUP]
     return [signal.SIGINT, signal.SIGTERM, *hangup]
-
-
-def is_output_closed(error: BaseException) -> bool:
-    """Return whether a write failed because the output has lost its reader or its terminal."""
-    if isinstance(error, OSError) and error.errno == errno.EIO:  # which may come before the signal
-        return _discard_closed_terminal()
-    return isinstance(error, BrokenPipeError)
-
-
-def _discard_closed_terminal() -> bool:
-    """Redirect the standard streams of a closed terminal to the null device; return whether there ever were any."""
-    for descriptor in (1, 2):
-        try:
-            os.write(descriptor, b"")
-        except OSError as error:
-            if error.errno == errno.EIO:
-                _hung_up.add(descriptor)
-                with open(os.devnull, "wb") as nowhere:
-                    os.dup2(nowhere.fileno(), descriptor)
-    return bool(_hung_up)
 
 
 class Interrupts(AbstractContextManager["Interrupts"]):
@@ -237,6 +216,7 @@ class Interrupts(AbstractContextManager["Interrupts"]):
         stop: anyio.Event | None = None,
     ) -> None:
         self._notice, self._last_words, self._stop = notice, last_words, stop
+        self._is_command = signals is None
         self._handled = handled(dict.fromkeys(list_stop_signals() if signals is None else signals, self._received))
         self._loop: asyncio.AbstractEventLoop | None = None
         self._scope: anyio.CancelScope | None = None
@@ -246,6 +226,8 @@ class Interrupts(AbstractContextManager["Interrupts"]):
         self._announcer = threading.Thread(target=self._announce, name="rolecall-signal", daemon=True)
 
     def __enter__(self) -> Interrupts:
+        if self._is_command:  # the streams of a user's own program stay as they are
+            tolerate_closed_terminal()
         self._handled.__enter__()
         return self
 
@@ -274,7 +256,7 @@ class Interrupts(AbstractContextManager["Interrupts"]):
 
     def _received(self, number: int, frame: FrameType | None) -> None:
         if number == _HANGUP:
-            _discard_closed_terminal()
+            discard_closed_terminal()
             if self._signal is not None:  # the shell and the kernel each send one, and neither asks to abort
                 return
         if self._loop is None:
