@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import StackDataset, TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import ditto, fedavg, feddyn, fedprox, fedsgd, ifca, moon, scaffold
+from rolecall.architectures import ditto, fedavg, feddyn, fedprox, fedrep, fedsgd, ifca, moon, scaffold
 from rolecall.learn import Objective, ProximalTerm, TorchModel
 
 pytestmark = pytest.mark.filterwarnings("ignore:Full backward hook")
@@ -105,7 +105,7 @@ def test_a_line_search_warns_of_an_objective_that_is_not_additive(caplog):
     assert "set is_additive" in caplog.text
 
 
-def make_private_model(limit):
+def make_private_model(limit, make=lambda: nn.Linear(3, 1)):
     from opacus import GradSampleModule
     from opacus.optimizers import DPOptimizer
 
@@ -113,7 +113,7 @@ def make_private_model(limit):
         inner = torch.optim.SGD(parameters, lr)
         return DPOptimizer(inner, noise_multiplier=0, max_grad_norm=limit, expected_batch_size=len(X))
 
-    return TorchModel(lambda: GradSampleModule(nn.Linear(3, 1)), optimizer=optimize, loss="mse", seed=1)
+    return TorchModel(lambda: GradSampleModule(make()), optimizer=optimize, loss="mse", seed=1)
 
 
 @pytest.mark.parametrize("builder", [fedprox, feddyn])
@@ -131,6 +131,57 @@ def test_the_control_variate_is_the_gradient_that_opacus_has_clipped():
 def test_a_gradient_that_opacus_has_not_processed_is_not_sent():
     with pytest.raises(rc.errors.RolecallError, match="neither clipped nor noised"):
         run(fedsgd, make_private_model(1.0))
+
+
+@pytest.mark.filterwarnings("ignore:Secure RNG")
+@pytest.mark.parametrize("wraps_early", [False, True])
+def test_lightning_computes_no_gradient_that_its_opacus_optimizer_would_protect(wraps_early):
+    from opacus import GradSampleModule, PrivacyEngine
+    from pytorch_lightning import LightningModule
+
+    class Private(LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = GradSampleModule(nn.Linear(3, 1)) if wraps_early else nn.Linear(3, 1)
+
+        def training_step(self, batch):
+            return nn.functional.mse_loss(self.net(batch[0]), batch[1])
+
+        def configure_optimizers(self):
+            self.trainer.fit_loop.setup_data()
+            return PrivacyEngine().make_private(
+                module=self.net,
+                optimizer=torch.optim.SGD(self.parameters(), 0.1),
+                data_loader=self.trainer.train_dataloader,
+                noise_multiplier=0,
+                max_grad_norm=0.01,
+                poisson_sampling=False,
+            )[1]
+
+    model = TorchModel(Private)
+    assert 0 < model.fit(model.parameters(), SITES[0]).params.distance(model.parameters()) <= 0.001
+    with pytest.raises(rc.errors.ConfigError, match="neither clipped nor noised"):
+        model.gradient(model.parameters(), SITES[0])
+
+
+def test_fedrep_with_opacus_clips_the_gradients_of_the_part_that_it_trains():
+    def make():
+        return nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 1))
+
+    def clipped_step(net, loader, context):
+        trained = [each for each in net.parameters() if each.requires_grad]
+        for each in trained:
+            each.grad = torch.zeros_like(each)
+        for x, y in zip(*next(iter(loader)), strict=True):
+            gradients = torch.autograd.grad(nn.functional.mse_loss(net(x), y), trained)
+            factor = min(1, 0.5 / torch.cat([each.flatten() for each in gradients]).norm())
+            for each, gradient in zip(trained, gradients, strict=True):
+                each.grad += gradient * factor / len(X)
+        torch.optim.SGD(trained, context.lr).step()
+
+    expected = run(fedrep, TorchModel(make, train=clipped_step, loss="mse", seed=1), head_epochs=1).final
+    found = run(fedrep, make_private_model(0.5, make), head_epochs=1).final
+    assert found["_module.0.weight"] == pytest.approx(expected["0.weight"], abs=1e-6)
 
 
 def test_a_penalty_with_opacus_warns(caplog):

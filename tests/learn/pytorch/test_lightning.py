@@ -179,6 +179,14 @@ def test_an_option_that_replaces_its_optimizer_is_reported(lit, caplog):
     assert "weight_decay= replaces Weighted.configure_optimizers by SGD" in caplog.text
 
 
+def test_a_loss_that_replaces_its_optimizer_is_reported(lit, caplog):
+    TorchModel(lit.Weighted, loss="cross_entropy", optimizer="adam")
+    TorchModel(lit.Weighted, loss="cross_entropy", train=lambda *_: None)
+    assert "configure_optimizers" not in caplog.text
+    TorchModel(lit.Weighted, loss="cross_entropy")
+    assert "loss= replaces Weighted.configure_optimizers by SGD" in caplog.text
+
+
 def test_an_accuracy_that_it_does_not_log_is_not_invented(lit):
     net = lit.Normalising()
     wanted = net.loss((-X, DATA.tensors[1])).item()

@@ -27,6 +27,7 @@ from rolecall.learn.pytorch.frozen_weights import compute_checksums
 from rolecall.learn.pytorch.lightning_optimizers import Optimization
 from rolecall.learn.pytorch.loaders import EpochSampler
 from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.pytorch.opacus_noise import require_plain_gradients
 from rolecall.learn.pytorch.optimizers import OptimizerFactory, Stepper, require_plain_steps
 from rolecall.learn.pytorch.technique import Technique
 
@@ -190,7 +191,7 @@ class _GradientKeeper(torch.optim.Optimizer):
 
 
 def compute_gradients(
-    technique: Technique, module: nn.Module, loader: DataLoader[Any], context: TrainingContext
+    technique: Technique, module: nn.Module, loader: DataLoader[Any], context: TrainingContext, has_own_optimizer: bool
 ) -> float | None:
     """Leave the gradients of one step of `Trainer.fit` in the module; return the loss.
 
@@ -203,7 +204,14 @@ def compute_gradients(
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     before = compute_checksums(trained)
     keeper = _GradientKeeper(trained)
-    vars(module)["configure_optimizers"] = lambda: keeper
+    configure_own = cast(Any, module).configure_optimizers
+
+    def configure() -> _GradientKeeper:
+        if has_own_optimizer:  # Opacus is usually attached there, with the trainer's data
+            require_plain_gradients(configure_own())
+        return keeper
+
+    vars(module)["configure_optimizers"] = configure
     measured = _fit(module, loader, context, technique._replace(clip_norm=None), {})  # the mean gradient is clipped
     if compute_checksums(trained) != before:
         problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"

@@ -27,6 +27,7 @@ from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.internals import list_hook_tables, name_parameters
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.pytorch.opacus_noise import follow_frozen_layers
 from rolecall.learn.pytorch.residence import copy_values
 
 
@@ -103,6 +104,7 @@ class Minimization:
                 self.evaluating.update(layer for layer in training if not layer.training)
             for layer in training:
                 layer.training = layer not in self.evaluating
+        follow_frozen_layers(self._net)
 
     def finish(self) -> None:
         """Call `on_end`, and remove the hooks added since `start`: their reference cycles would keep the module."""

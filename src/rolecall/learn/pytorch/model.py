@@ -166,8 +166,12 @@ class TorchModel:
             self._module = made(module, self._seed)
         self._loss = criterion_for(self._module, loss)
         self._is_lightning = train is None and loss is None and lightning.uses_lightning(self._module)
-        self._has_own_optimizer = self._is_lightning and lightning.defines(self._module, "configure_optimizers")
-        option = next((name for name in ("momentum", "weight_decay") if given[name] is not None), None)
+        is_configured = self._is_lightning or (loss is not None and lightning.is_lightning_module(self._module))
+        self._has_own_optimizer = (
+            train is None and is_configured and lightning.defines(self._module, "configure_optimizers")
+        )
+        replacing = {"loss": loss, "momentum": momentum, "weight_decay": weight_decay}
+        option = next((name for name, value in replacing.items() if value is not None), None)
         if self._has_own_optimizer and option and optimizer is None:
             problem = f"{option}= replaces {type(self._module).__name__}.configure_optimizers by SGD"
             logger.warning("TorchModel: %s. Leave it out, or name the optimizer with optimizer=.", problem)
@@ -579,8 +583,8 @@ class TorchModel:
         with self._steered(params, data, context, call, call.memory) as (lent, steering):
             module = lent.module
             parameters = lent.list_parameters()
-            own: Any = module.configure_optimizers if self._has_own_optimizer else None
-            require_plain_gradients(parameters, own or partial(self._optimizer, parameters.copy(), 0.1))
+            if any(hasattr(parameter, "grad_sample") for parameter in parameters):
+                require_plain_gradients(self._optimizer(parameters.copy(), 0.1))
             samples, loss = backward(lent, steering, data, batch_size, step, seed)
             if call:
                 warn_of_short_training(call, 0)
@@ -621,7 +625,8 @@ class TorchModel:
         module, stream = lent.module, self._batching.stream(data, seed, step)
         with stream.drawing():
             loader = make_loader(data, module, batches, batch_size=batch_size, seed=seed + step)
-            return sum(map(len, batches)), lightning.compute_gradients(self._technique, module, loader, context)
+            loss = lightning.compute_gradients(self._technique, module, loader, context, self._has_own_optimizer)
+            return sum(map(len, batches)), loss
 
     def apply_gradient(
         self, params: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None

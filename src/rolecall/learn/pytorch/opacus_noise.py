@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import filterfalse
+from typing import Any
 
 import torch
 
@@ -21,12 +22,22 @@ def is_opacus_optimizer(optimizer: object) -> bool:
     return hasattr(optimizer, "original_optimizer") and hasattr(optimizer, "noise_multiplier")
 
 
-def require_plain_gradients(parameters: list[torch.nn.Parameter], make_optimizer: Callable[[], object]) -> None:
+def require_plain_gradients(optimizers: object) -> None:
     """Raise `ConfigError` if gradients are about to be sent that the model's optimizer was meant to protect."""
-    is_per_sample = any(hasattr(parameter, "grad_sample") for parameter in parameters)
-    if is_per_sample and any(map(is_opacus_optimizer, tree_leaves(make_optimizer()))):
+    if any(map(is_opacus_optimizer, tree_leaves(optimizers))):
         problem = "Opacus acts in a step, so exchanged gradients would be neither clipped nor noised"
         raise ConfigError("optimizer", problem, hint="Use an architecture whose clients make steps, such as fedavg")
+
+
+def follow_frozen_layers(module: Any) -> None:
+    """Renew the hooks of any `GradSampleModule`, which fail in a layer that was frozen after they were added."""
+    if not any(hasattr(each, "grad_sample") and not each.requires_grad for each in module.parameters()):
+        return
+    for layer in module.modules():
+        if vars(layer).get("hooks_enabled") and hasattr(layer, "capture_backprops_hook"):
+            settings = {name: getattr(layer, name) for name in ("loss_reduction", "batch_first", "force_functorch")}
+            layer.remove_hooks()
+            layer.add_hooks(**settings)
 
 
 def warn_of_penalties(objectives: Iterable[object]) -> None:
