@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Collection
-from typing import TYPE_CHECKING
+from importlib.machinery import PathFinder
+from pathlib import Path
 
 from msgspec import structs
 
 from rolecall.app.expansion import override_limits
+from rolecall.app.files import load, written
+from rolecall.app.importing import home_of, modules
+from rolecall.app.spec import App, with_fields
 from rolecall.app.values import overridden
 from rolecall.cli.options import notify
 from rolecall.core.errors import ConfigError
-from rolecall.observe.run_directory import RunOptions
-
-if TYPE_CHECKING:
-    from rolecall.app.spec import App
+from rolecall.observe.run_directory import RunOptions, read_options
 
 
 def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> RunOptions:
@@ -36,6 +38,22 @@ def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> 
     if words:
         notify(f"resume: keeping {shlex.join(words)}")
     return structs.replace(now, **kept, overrides=[*overrides, *now.overrides])
+
+
+def load_with_project(path: Path) -> App:
+    """Load an application; that of a run directory also finds the modules beside the Python file that it came from."""
+    app = load(path)
+    earlier = read_options(Path(app.source.directory)) if app.is_expanded and app.source.directory else None
+    if app.import_from or earlier is None or earlier.application is None:
+        return app
+    original = Path(earlier.application)
+    file = original / "app.py" if os.path.isdir(original) else original
+    if not os.path.isfile(file):
+        return app
+    packages = {module.partition(".")[0] for module in modules(written(app))} - {"rolecall"}
+    places = dict.fromkeys(map(str, (home_of(file)[0], file.parent)))
+    used = [place for place in places if any(PathFinder.find_spec(name, [place]) for name in packages)]
+    return with_fields(app, import_from=used)
 
 
 def still_applicable(app: App, earlier: Collection[str]) -> list[str]:

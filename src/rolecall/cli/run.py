@@ -260,14 +260,14 @@ def run(
     detaches_job = options.engine == "kubernetes" and (detached or starter is not None)
 
     def loaded() -> App:
-        from rolecall.app.files import load
+        from rolecall.cli.resuming import load_with_project
 
         if starter is not None and options.engine == "slurm" and os.environ.get("ENVIRONMENT") == "BATCH":
             raise ConfigError("--detach", "Slurm ends the run when the batch script ends", hint="Omit it")
         trackers = {name for name in _IN_THIS_PROCESS if getattr(options, name, None)}
         typed = {name for name in _given(context, "ENVIRONMENT") if context.params[name]}
         shared.use_access(_path(options.certs), _path(options.secret_file), options.listen)
-        return _check_flags(load(file), options.engine, typed | trackers, detaches_job=detaches_job)
+        return _check_flags(load_with_project(file), options.engine, typed | trackers, detaches_job=detaches_job)
 
     settings = RunSettings(
         engine=options.engine,
@@ -562,9 +562,9 @@ class _RunFiles:
 
     def application(self) -> App:
         """Return the expanded application."""
-        from rolecall.app.files import load
+        from rolecall.cli.resuming import load_with_project
 
-        return load(self._path / "app.yaml")
+        return load_with_project(self._path / "app.yaml")
 
     def summary_line(self) -> str:
         """Return the results in one line."""

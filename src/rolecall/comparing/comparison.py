@@ -17,6 +17,7 @@ from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.comparing.api import measure_application
 from rolecall.comparing.contenders import OptionText, builder_file, find_contender, read_option
+from rolecall.comparing.fingerprints import Fingerprint
 from rolecall.comparing.meter import BudgetUnit, Measured, Point
 from rolecall.comparing.runs import ComparedRun
 from rolecall.comparing.workload import Workload, application, apply_dataset, read_overrides, shared_work
@@ -69,14 +70,16 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
         own = [getattr(builder, "func", builder).__module__, self.work.model.partition(":")[0]]
         own += OptionText(self.architecture).modules
         own += [module for text in read_overrides(self.overrides).values() for module in text.modules]
+        objects = Fingerprint()
 
         def describe_object(value: object) -> Any:
-            """An object of Python is known only by what it was made from."""
-            return [type(value).__name__, self.architecture, self.overrides]
+            return [objects.reference(value, inline=False), self.architecture, self.overrides]
 
         tree = {key: value for key, value in written(self.app(), describe_object).items() if key != "import_from"}
-        own += modules(tree)
+        own += [*modules(tree), *objects.modules]
         parts = [METHOD, tree, msgspec.to_builtins(self.work), msgspec.to_builtins(self.amount), sources(own)]
+        if objects.table:
+            parts.append(objects.digest())
         if file := builder_file(self.architecture):
             parts.append(file.read_bytes())
         return hashlib.blake2b(json.encode(parts, order="sorted"), digest_size=8).hexdigest()

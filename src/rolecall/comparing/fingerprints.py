@@ -1,0 +1,49 @@
+"""Describes the Python objects of an application, so that a stored result is not reused after they have changed."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+from contextlib import suppress
+from typing import Any
+
+from rolecall.wire.serialization.codec import encode
+from rolecall.wire.serialization.objects import NotPortable, ObjectPacker, name_in_torch
+
+
+class Fingerprint(ObjectPacker):
+    """Collects in `table` what objects hold, and in `modules` where their code is. Unreadable parts count by type."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.modules: set[str] = set()
+
+    def digest(self) -> str:
+        """Return a hash of all objects so far."""
+        return hashlib.blake2b(repr(self.table).encode()).hexdigest()
+
+    def entry_of(self, value: Any) -> list[Any]:
+        if inspect.isfunction(value):
+            held = []
+            for cell in value.__closure__ or ():
+                with suppress(ValueError):  # its variable has no value
+                    held.append(cell.cell_contents)
+            return [self.name_of(value), *self._all([held, value.__defaults__, value.__kwdefaults__])]
+        if inspect.ismethod(value):
+            return self._all([value.__func__, value.__self__])
+        if isinstance(value, set | frozenset):  # the order of strings differs between processes
+            return self._all(sorted(value, key=repr))
+        try:
+            return super().entry_of(value)
+        except (NotPortable, RecursionError):
+            return [self.name_of(type(value))]
+
+    def _array(self, value: Any) -> list[Any]:
+        digest = hashlib.blake2b()
+        for segment in encode(super()._array(value), where="an array"):
+            digest.update(segment)
+        return [digest.hexdigest()]
+
+    def name_of(self, value: Any) -> str:
+        self.modules.update(str(getattr(each, "__module__", "")) for each in getattr(value, "__mro__", [value]))
+        return name_in_torch(value) or f"{getattr(value, '__module__', '')}:{value.__qualname__}"
