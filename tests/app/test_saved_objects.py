@@ -131,3 +131,34 @@ def test_a_colon_in_a_quoted_argument_is_kept():
 def test_an_invalid_part_is_refused_by_the_builder(options, message):
     with pytest.raises(rc.errors.ConfigError, match=message):
         build(**options)
+
+
+def test_none_is_no_objective_and_no_transform():
+    assert train(build(objective="none", transforms="none")) == train(build())
+
+
+def test_a_saved_setting_that_the_class_no_longer_has_is_refused(tmp_path):
+    rc.save(build(transforms=Shrink(0.1)), file := tmp_path / "app.yaml")
+    file.write_text(file.read_text().replace("[factor,", "[former,"))
+    with pytest.raises(rc.errors.RolecallError, match="Shrink has no field 'former'"):
+        train(rc.load(file))
+
+
+@pytest.mark.parametrize(
+    ("module", "word", "before", "after", "message"),
+    [
+        (fedavg, "rule", "median", None, "rule was Median and is now none"),
+        (dpsgd, "rule", None, "median", "rule was none and is now Median"),
+        (fedavg, "optimizer", "fedavgm", "fedavgm(0.5)", "is now FedAvgM(lr=0.5, beta=0.9)"),
+        (hfl, "transforms", "sign_flip([1])", "sign_flip([2])", "transforms was SignFlip("),
+        (fedbuff, "objective", Decay(), "proximal_term", "objective was Decay and is now ProximalTerm"),
+        (fedavg, "transforms", Shrink(), Shrink(1.0, "hunter2"), "is now Shrink(factor=0.5)"),
+    ],
+)
+def test_a_resume_names_a_changed_part(module, word, before, after, message, tmp_path, caplog):
+    train(build(module, **{word: before}), checkpoints=tmp_path)
+    rc.save(build(module, rounds=3, **{word: before}), file := tmp_path / "app.yaml")
+    train(rc.load(file), resume=tmp_path)
+    assert "is now" not in caplog.text
+    train(build(module, rounds=4, **{word: after}), resume=tmp_path)
+    assert message in caplog.text and "hunter2" not in caplog.text

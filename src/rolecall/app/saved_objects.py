@@ -53,7 +53,8 @@ class _SettingsPacker(ObjectPacker):
         if kind.__module__.startswith("rolecall."):
             return ["called", self.name_of(kind), [], self._pairs(_find_arguments(value).items()), None, [], []]
         if getattr(kind, "_is_saved_in_files", False) and vars(value).keys() <= _list_public_fields(kind):
-            return super().entry_of(value)
+            entry = super().entry_of(value)
+            return entry if hasattr(value, "__setstate__") else [*entry, "fields"]
         raise NotPortable("it is not a setting")
 
     def name_of(self, value: Any) -> str:

@@ -21,7 +21,7 @@ _PLAIN = (type(None), bool, int, float, str)
 
 def read_objectives(given: object) -> list[Objective]:
     """Like `list_objectives`, but an objective may also be text."""
-    items = given if isinstance(given, list | tuple) else [] if given is None else [given]
+    items = given if isinstance(given, list | tuple) else [] if given is None or given == "none" else [given]
     makers = {"proximal_term": ProximalTerm}
     return list_objectives([build(each, "objective", makers, {}) if isinstance(each, str) else each for each in items])
 
@@ -57,7 +57,26 @@ def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
         if not is_cache and _differs(value, fresh.get(name, dataclasses.MISSING)):
             hint = f"Declare it as a field or, if it is a cache, name it _{name}"
             raise ConfigError("objective", f"{cause}, which would lose `{name}`", hint=hint)
-    return dataclasses.replace(objective, **settings)
+    rebuilt = dataclasses.replace(objective, **settings)
+    if name := _find_outdated_field(objective, rebuilt):
+        hint = "Override that too, or compute it where it is used"
+        raise ConfigError("objective", f"{cause}, but `{name}` was computed from the former settings", hint=hint)
+    return rebuilt
+
+
+def _find_outdated_field(old: Any, new: Any) -> str | None:
+    """Return a field that `__post_init__` has filled in for the old settings, and would fill in differently now."""
+    for field in dataclasses.fields(old) if hasattr(old, "__post_init__") else ():
+        if not field.init or field.default is dataclasses.MISSING:
+            continue
+        name, value = field.name, getattr(old, field.name)
+        if not _differs(value, field.default) or _differs(value, getattr(new, name)):
+            continue
+        with suppress(Exception):  # the class does not accept the default here, so the value was given
+            before, now = (getattr(dataclasses.replace(each, **{name: field.default}), name) for each in (old, new))
+            if not _differs(before, value) and _differs(now, value):
+                return name
+    return None
 
 
 def _differs(value: Any, other: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
 from inspect import ismethod
@@ -105,7 +106,17 @@ class Objective(WithFields):
     """Whether `adjust_gradients` only adds the gradient of a linear or quadratic term of the weights.
 
     The built-in loop then also passes the parameters that a batch has not used, and a line search includes the term.
+    A subclass that overrides `adjust_gradients` has to declare it again.
     """
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        annotations = inspect.get_annotations(cls)
+        if declared := annotations.keys() & {"least_steps", "is_additive"}:  # as fields, they would shift the arguments
+            cls.__annotations__ = {name: kind for name, kind in annotations.items() if name not in declared}
+        nearest = next(vars(base) for base in cls.__mro__ if vars(base).keys() & {"adjust_gradients", "is_additive"})
+        if "is_additive" not in nearest:
+            cls.is_additive = False
+        super().__init_subclass__(**keywords)
 
     def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:
         """Prepare a client's training. `net` is a private copy, so hooks on it need not be removed."""

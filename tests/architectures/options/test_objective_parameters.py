@@ -147,3 +147,17 @@ def test_an_override_looks_inside_an_attribute(make):
     objective.held = make(2)
     with pytest.raises(rc.errors.RolecallError, match="would lose `held`"):
         run(objective, "objective.weight=0.2")
+
+
+class Deriving(ProximalTerm):
+    other: float | None = None
+
+    def __post_init__(self):
+        self.other = 10 * self.mu if self.other is None else self.other
+
+
+def test_an_override_does_not_keep_a_field_that_was_derived_from_the_old_value():
+    with pytest.raises(rc.errors.RolecallError, match="`other`"):
+        run(Deriving(0.1), "objective.mu=0.5")
+    assert run(Deriving(0.1, 3.0), "objective.mu=0.5") == run(Deriving(0.5, 3.0))
+    assert run(Deriving(0.1), "objective.mu=0.5", "objective.other=5") == run(Deriving(0.5))

@@ -92,6 +92,37 @@ def test_an_objective_that_is_not_additive_gets_no_skipped_parameter():
     assert run(fedprox, TorchModel(Branching(True), loss="mse"), sites, objective=Normalize()).final["spare"] == 1
 
 
+class Shrinking(Objective):
+    is_additive: bool = True
+    weight: float = 0.5
+
+    def adjust_gradients(self, parameters, context):
+        for each in parameters.values():
+            each.grad += self.weight * each
+
+
+def test_a_mask_applies_to_what_an_earlier_objective_adds_to_a_skipped_parameter():
+    class Mask(Objective):
+        def adjust_gradients(self, parameters, context):
+            for name in parameters.keys() & {"rare"}:
+                parameters[name].grad.zero_()
+
+    model, x = TorchModel(Branching(True), loss="mse"), torch.tensor([[1.0], [0.0]] * 2)
+    found = run(fedavg, model, [TensorDataset(x, -x)], objective=[Shrinking(), Mask()], batch_size=1, lr=0.1).final
+    assert found["rare"] == 1 and found["spare"] == pytest.approx(0.95**12)
+
+
+def test_is_additive_is_no_argument_and_describes_only_the_method_of_its_class():
+    class Stronger(Shrinking):
+        weight = 2.0
+
+    class Other(Shrinking):
+        adjust_gradients = Normalize.adjust_gradients
+
+    assert Shrinking(0.01).weight == 0.01
+    assert Stronger().is_additive and not Other().is_additive
+
+
 def test_a_line_search_warns_of_an_objective_that_is_not_additive(caplog):
     def solve(net, loader, context):
         def closure():

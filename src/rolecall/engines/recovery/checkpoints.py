@@ -46,6 +46,7 @@ from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.ledger import Ledger
 from rolecall.engines.recovery.ledger_places import ACCOUNT_FILE, find_privacy_mismatch, open_ledger
+from rolecall.engines.recovery.parts import describe_parts
 from rolecall.engines.targets import has_protection
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.role_host import snapshot_type
@@ -310,7 +311,7 @@ def checkpoints_for(
     for used in {place, place if file is None else file.parent}:
         remove_unfinished(used, CHECKPOINT_FILES)
     data = _data_of(deployed)
-    parameters = _describe_settings(deployed.app)
+    parameters = _describe_settings(deployed.app) | describe_parts(deployed.app)
     if file is None:
         return Checkpoints(place, every, None, None, data, parameters)
     resumed = _fitting(file, deployed)

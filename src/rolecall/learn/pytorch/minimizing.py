@@ -134,9 +134,11 @@ class Minimization:
         return loss
 
     def adjust_gradients(self, parameters: Mapping[str, nn.Parameter], skipped: Collection[str]) -> None:
-        """Let each objective change the gradients of these parameters; only additive ones get the `skipped`."""
+        """Let each objective change the gradients; only additive ones get those of the `skipped` that are still 0."""
         for objective in self._adjusting:
-            given = {name: each for name, each in parameters.items() if objective.is_additive or name not in skipped}
+            gradients = {} if objective.is_additive else {name: parameters[name].grad for name in skipped}
+            idle = {name for name, gradient in gradients.items() if gradient is None or not gradient.any()}
+            given = {name: each for name, each in parameters.items() if name not in idle}
             with self._drawing():
                 returned = cast(Any, objective).adjust_gradients(_densify(given), self.context)
             if returned is not None:

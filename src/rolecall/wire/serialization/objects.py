@@ -251,6 +251,10 @@ class ObjectUnpacker:
                 make = functools.partial(class_.__new__, class_) if kind == "object" else _constructor(class_)
                 made[index] = make(*self._all(arguments), **self._pairs(keywords))
                 self._fill(made[index], self.value(state), items, pairs)
+            case (("object" | "called"), (name, *rest, "fields")):  # from a file, which may be older than the class
+                self._make(index, kind, name, *rest)
+                if lost := vars(made[index]).keys() - getattr(made[index], "__dataclass_fields__", {}).keys():
+                    raise TypeError(f"{name} has no field {min(lost)!r}. Restore it, or rename it in the file too")
             case _:
                 raise ValueError(f"an entry of kind {kind!r} with {len(parts)} parts")
 

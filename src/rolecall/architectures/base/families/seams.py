@@ -93,7 +93,7 @@ def _with_objectives(
 
 def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App:
     """Give the transforms to each role whose class lists one of their stages in `transform_stages`."""
-    items = cast("Sequence[object]", given if isinstance(given, list | tuple) else [given])
+    items = cast("Sequence[object]", given if isinstance(given, list | tuple) else [] if given == "none" else [given])
     items = [build_from_text(each, "transforms", _TRANSFORMS, {}) if isinstance(each, str) else each for each in items]
     transforms = [name_chosen_clients(each, sites) for each in items if isinstance(each, Transform)]
     if others := [instance("transforms", each) for each in items if not isinstance(each, Transform)]:

@@ -1,0 +1,50 @@
+"""Describes a run's rule, server optimizer, objective and transforms, so that a resume can say what has changed."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from contextlib import suppress
+from numbers import Real
+from typing import Any, Final
+
+from rolecall.app.population import sample_roles
+from rolecall.app.portable import imported
+from rolecall.app.spec import App
+from rolecall.core.errors import ConfigError
+
+_KINDS: Final = ("rule", "optimizer", "objective", "transforms")
+"""The last words of the names of these elements, as in `update_rule`."""
+
+
+def describe_parts(app: App) -> dict[str, str]:
+    """Return a text for each kind of part in an expanded application."""
+    roles = (role for own in sample_roles(app).values() for role in own.values())
+    given: dict[str, dict[int, Any]] = {kind: {} for kind in _KINDS}
+    for name, spec in (item for role in roles for item in role.elements.items()):
+        if (kind := name.rpartition("_")[2]) in given:
+            value = spec.options.get("objectives", spec.class_ or spec.factory or spec.value)
+            given[kind][id(value)] = value
+    found = {}
+    for kind, values in given.items():
+        describe = _name if kind == "objective" else _describe  # an objective's settings are among the parameters
+        with suppress(ConfigError):  # the role that cannot build it reports that
+            parts = [imported(value, kind, tuple(app.import_from)) for value in values.values()]
+            texts = {", ".join(map(describe, each if isinstance(each, list | tuple) else [each])) for each in parts}
+            found[f"the choice of {kind}"] = " and ".join(sorted(texts)) or "none"
+    return found
+
+
+def _name(part: object) -> str:
+    if isinstance(part, str) and (reference := re.fullmatch(r"[\w.]+:(?:\w+\.)*(\w+)", part)):
+        return reference[1]
+    return str(getattr(part, "__name__", type(part).__name__))
+
+
+def _describe(part: object) -> str:
+    """Name a part with its arguments; of a user's class only the numbers, since a text may be a password."""
+    shown = (Real, str, list, tuple) if type(part).__module__.startswith("rolecall.") else (Real,)
+    attributes = getattr(part, "__dict__", {})
+    names = inspect.signature(type(part).__init__).parameters
+    settings = [f"{name}={attributes[name]}" for name in names if isinstance(attributes.get(name), shown)]
+    return f"{_name(part)}({', '.join(settings)})" if settings else _name(part)
