@@ -133,6 +133,17 @@ def test_an_invalid_part_is_refused_by_the_builder(options, message):
         build(**options)
 
 
+class Keyed(Shrink):
+    _key: int = 0
+
+
+def test_a_checkpoint_holds_no_private_field_and_equal_numbers_are_no_change(tmp_path, caplog):
+    train(build(transforms=[Keyed(_key=918273645), learn.ClipNorm(1)]), checkpoints=tmp_path)
+    assert b"918273645" not in (tmp_path / "last-checkpoint.safetensors").read_bytes()
+    train(build(transforms=[Keyed(), learn.ClipNorm(1.0)], rounds=3), resume=tmp_path)
+    assert "is now" not in caplog.text
+
+
 def test_none_is_no_objective_and_no_transform():
     assert train(build(objective="none", transforms="none")) == train(build())
 

@@ -66,6 +66,9 @@ def test_a_run_directory_finds_the_modules_beside_its_python_file():
     call(f"run {run} --runs-dir again")
     [again] = Path("again").glob("*/model.safetensors")
     assert rc.Tensors.load(again) == rc.Tensors.load(run / again.name)
+    Path("project/parts.py").rename("parts.py")  # `python -m` finds the original here
+    Path("project/parts.py").write_text(PARTS.replace("0.5", "0.25"))
+    assert "replay: as in" in call(f"replay {run}")
 
 
 def test_a_comparison_runs_again_only_if_an_object_or_its_code_has_changed():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
 from collections.abc import Collection
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -50,7 +51,9 @@ def load_with_project(path: Path) -> App:
     file = original / "app.py" if os.path.isdir(original) else original
     if not os.path.isfile(file):
         return app
-    packages = {module.partition(".")[0] for module in modules(written(app))} - {"rolecall"}
+    named = {module.partition(".")[0] for module in modules(written(app))} - sys.modules.keys()
+    supplied = [str(app.source.directory), *sys.path]  # these come first, since the project may have been edited
+    packages = [name for name in named if PathFinder.find_spec(name, supplied) is None]
     places = dict.fromkeys(map(str, (home_of(file)[0], file.parent)))
     used = [place for place in places if any(PathFinder.find_spec(name, [place]) for name in packages)]
     return with_fields(app, import_from=used)

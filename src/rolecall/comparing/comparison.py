@@ -78,7 +78,7 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
         tree = {key: value for key, value in written(self.app(), describe_object).items() if key != "import_from"}
         own += [*modules(tree), *objects.modules]
         parts = [METHOD, tree, msgspec.to_builtins(self.work), msgspec.to_builtins(self.amount), sources(own)]
-        if objects.table:
+        if objects.table:  # other applications keep their keys
             parts.append(objects.digest())
         if file := builder_file(self.architecture):
             parts.append(file.read_bytes())

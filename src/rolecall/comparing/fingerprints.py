@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copyreg
 import hashlib
 import inspect
 from contextlib import suppress
 from typing import Any
 
+from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.codec import encode
 from rolecall.wire.serialization.objects import NotPortable, ObjectPacker, name_in_torch
 
@@ -22,6 +24,9 @@ class Fingerprint(ObjectPacker):
         """Return a hash of all objects so far."""
         return hashlib.blake2b(repr(self.table).encode()).hexdigest()
 
+    def reference(self, value: Any, *, inline: bool = True) -> Any:
+        return value.digest() if isinstance(value, Tensors) else super().reference(value, inline=inline)
+
     def entry_of(self, value: Any) -> list[Any]:
         if inspect.isfunction(value):
             held = []
@@ -33,10 +38,12 @@ class Fingerprint(ObjectPacker):
             return self._all([value.__func__, value.__self__])
         if isinstance(value, set | frozenset):  # the order of strings differs between processes
             return self._all(sorted(value, key=repr))
-        try:
+        with suppress(NotPortable, RecursionError):
             return super().entry_of(value)
-        except (NotPortable, RecursionError):
-            return [self.name_of(type(value))]
+        with suppress(Exception):  # a function rebuilds it, as for a DataFrame; that is named here and never called
+            reduce: Any = copyreg.dispatch_table.get(type(value), self.reduce)
+            return self._all(reduce(value)[:3])
+        return [self.name_of(type(value))]
 
     def _array(self, value: Any) -> list[Any]:
         digest = hashlib.blake2b()

@@ -15,6 +15,7 @@ import numpy as np
 from rolecall.core.errors import ConfigError
 from rolecall.learn.codecs.text import build
 from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives
+from rolecall.learn.pytorch.notices import warn_once
 
 _PLAIN = (type(None), bool, int, float, str)
 
@@ -59,8 +60,9 @@ def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
             raise ConfigError("objective", f"{cause}, which would lose `{name}`", hint=hint)
     rebuilt = dataclasses.replace(objective, **settings)
     if name := _find_outdated_field(objective, rebuilt):
-        hint = "Override that too, or compute it where it is used"
-        raise ConfigError("objective", f"{cause}, but `{name}` was computed from the former settings", hint=hint)
+        # Not an error, since the user may have given that very value.
+        problem = f"`{name}` keeps the value that __post_init__ derives from the former settings"
+        warn_once(f"objective: {cause}, but {problem}. Unless you mean that, override it too.")
     return rebuilt
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
@@ -106,16 +107,13 @@ class Objective(WithFields):
     """Whether `adjust_gradients` only adds the gradient of a linear or quadratic term of the weights.
 
     The built-in loop then also passes the parameters that a batch has not used, and a line search includes the term.
-    A subclass that overrides `adjust_gradients` has to declare it again.
     """
 
     def __init_subclass__(cls, **keywords: Any) -> None:
-        annotations = inspect.get_annotations(cls)
-        if declared := annotations.keys() & {"least_steps", "is_additive"}:  # as fields, they would shift the arguments
-            cls.__annotations__ = {name: kind for name, kind in annotations.items() if name not in declared}
-        nearest = next(vars(base) for base in cls.__mro__ if vars(base).keys() & {"adjust_gradients", "is_additive"})
-        if "is_additive" not in nearest:
-            cls.is_additive = False
+        for name in inspect.get_annotations(cls).keys() & {"least_steps", "is_additive"}:
+            is_field = "__init__" not in vars(cls) and "ClassVar" not in str(cls.__annotations__[name])
+            if is_field and isinstance(default := getattr(cls, name), int):  # it must not take the first argument
+                setattr(cls, name, dataclasses.field(default=default, kw_only=True))
         super().__init_subclass__(**keywords)
 
     def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:

@@ -156,8 +156,9 @@ class Deriving(ProximalTerm):
         self.other = 10 * self.mu if self.other is None else self.other
 
 
-def test_an_override_does_not_keep_a_field_that_was_derived_from_the_old_value():
-    with pytest.raises(rc.errors.RolecallError, match="`other`"):
-        run(Deriving(0.1), "objective.mu=0.5")
+def test_an_override_warns_of_a_field_that_was_derived_from_the_old_value(caplog):
     assert run(Deriving(0.1, 3.0), "objective.mu=0.5") == run(Deriving(0.5, 3.0))
     assert run(Deriving(0.1), "objective.mu=0.5", "objective.other=5") == run(Deriving(0.5))
+    assert "`other`" not in caplog.text
+    run(Deriving(0.1), "objective.mu=0.5")
+    assert caplog.text.count("`other`") == 1

@@ -112,18 +112,15 @@ def test_a_mask_applies_to_what_an_earlier_objective_adds_to_a_skipped_parameter
     assert found["rare"] == 1 and found["spare"] == pytest.approx(0.95**12)
 
 
-def test_is_additive_is_no_argument_and_describes_only_the_method_of_its_class():
-    class Stronger(Shrinking):
-        weight = 2.0
-
-    class Other(Shrinking):
-        adjust_gradients = Normalize.adjust_gradients
-
-    assert Shrinking(0.01).weight == 0.01
-    assert Stronger().is_additive and not Other().is_additive
+def test_an_annotated_is_additive_does_not_take_the_first_argument():
+    assert vars(Shrinking(0.01)) == {"weight": 0.01, "is_additive": True}
+    assert not Shrinking(is_additive=False).is_additive
 
 
 def test_a_line_search_warns_of_an_objective_that_is_not_additive(caplog):
+    class Inheriting(ProximalTerm):
+        adjust_gradients = Normalize.adjust_gradients
+
     def solve(net, loader, context):
         def closure():
             net.zero_grad()
@@ -134,6 +131,8 @@ def test_a_line_search_warns_of_an_objective_that_is_not_additive(caplog):
 
     run(fedavg, TorchModel(lambda: nn.Linear(3, 1), train=solve, loss="mse"), objective=Normalize(), rounds=1)
     assert "set is_additive" in caplog.text
+    run(fedavg, TorchModel(lambda: nn.Linear(3, 1), train=solve, loss="mse"), objective=[ProximalTerm(), Inheriting()])
+    assert "Inheriting inherits" in caplog.text and "ProximalTerm inherits" not in caplog.text
 
 
 def make_private_model(limit, make=lambda: nn.Linear(3, 1)):

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from rolecall.app.population import sample_roles
 from rolecall.app.portable import imported
+from rolecall.app.saved_objects import pack_small_object
 from rolecall.app.spec import App
 from rolecall.core.errors import ConfigError
 
@@ -42,9 +43,18 @@ def _name(part: object) -> str:
 
 
 def _describe(part: object) -> str:
-    """Name a part with its arguments; of a user's class only the numbers, since a text may be a password."""
-    shown = (Real, str, list, tuple) if type(part).__module__.startswith("rolecall.") else (Real,)
-    attributes = getattr(part, "__dict__", {})
-    names = inspect.signature(type(part).__init__).parameters
-    settings = [f"{name}={attributes[name]}" for name in names if isinstance(attributes.get(name), shown)]
+    """Name a part with those arguments that its application file would hold, except for texts of a user's class."""
+    attributes = getattr(part, "__dict__", {}) if pack_small_object(part) else {}
+    is_own = type(part).__module__.startswith("rolecall.")
+    shown = {name: _show(attributes.get(name), is_own) for name in inspect.signature(type(part).__init__).parameters}
+    settings = [f"{name}={text}" for name, text in shown.items() if text]
     return f"{_name(part)}({', '.join(settings)})" if settings else _name(part)
+
+
+def _show(value: object, with_texts: bool) -> str:
+    if isinstance(value, list | tuple):
+        items = [_show(each, with_texts) for each in value]
+        return f"[{', '.join(items)}]" if all(items) else ""
+    if isinstance(value, Real):
+        return str(value).removesuffix(".0")
+    return value if with_texts and isinstance(value, str) else ""

@@ -89,6 +89,16 @@ class Minimization:
     def _select(self, method: str) -> list[Objective]:
         return [each for each in self._objectives if overrides(each, method)]
 
+    def warn_of_inherited_additivity(self) -> None:
+        """Warn of each objective whose `is_additive` was declared for another `adjust_gradients` than its own."""
+        for each in self._adjusting:
+            tables = (vars(owner).keys() & {"adjust_gradients", "is_additive"} for owner in (each, *type(each).__mro__))
+            if each.is_additive and "is_additive" not in next(filter(None, tables)):
+                warn_once(
+                    f"{type(each).__name__} inherits is_additive, so the line search assumes that its adjust_gradients "
+                    "adds a linear or quadratic term. Set is_additive in that class to say whether it does."
+                )
+
     def start(self, *, keeps_modes: bool) -> None:
         """Call `on_start` of each objective, in training mode unless the loop `keeps_modes`, as Lightning's does."""
         if not self._select("on_start"):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import filterfalse
 from typing import Any
 
@@ -11,7 +12,7 @@ import torch
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import is_packaged
-from rolecall.learn.pytorch.internals import tree_leaves
+from rolecall.learn.pytorch.internals import list_hook_tables, tree_leaves
 from rolecall.learn.pytorch.notices import warn_once
 
 _WRAPPER_FRAMES = 12
@@ -29,15 +30,18 @@ def require_plain_gradients(optimizers: object) -> None:
         raise ConfigError("optimizer", problem, hint="Use an architecture whose clients make steps, such as fedavg")
 
 
-def follow_frozen_layers(module: Any) -> None:
-    """Renew the hooks of any `GradSampleModule`, which fail in a layer that was frozen after they were added."""
+def follow_frozen_layers(module: torch.nn.Module) -> None:
+    """Suspend the hooks of a `GradSampleModule` while their layer is frozen, where they would fail."""
     if not any(hasattr(each, "grad_sample") and not each.requires_grad for each in module.parameters()):
         return
-    for layer in module.modules():
-        if vars(layer).get("hooks_enabled") and hasattr(layer, "capture_backprops_hook"):
-            settings = {name: getattr(layer, name) for name in ("loss_reduction", "batch_first", "force_functorch")}
-            layer.remove_hooks()
-            layer.add_hooks(**settings)
+    for table in (table for layer in module.modules() for table in list_hook_tables(layer)):
+        for key, hook in list(table.items()):
+            if isinstance(hook, partial) and getattr(hook.func, "__name__", "") == "capture_backprops_hook":
+                table[key] = partial(_unless_frozen, hook)
+
+
+def _unless_frozen(hook: Callable[..., Any], layer: torch.nn.Module, *gradients: Any) -> Any:
+    return hook(layer, *gradients) if any(each.requires_grad for each in layer.parameters()) else None
 
 
 def warn_of_penalties(objectives: Iterable[object]) -> None:

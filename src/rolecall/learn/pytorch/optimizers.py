@@ -334,6 +334,8 @@ class Steering:
     def _needs_added_loss(self, optimizer: torch.optim.Optimizer) -> bool:
         if not any(group.get("line_search_fn") for group in optimizer.param_groups):
             return False
+        if self.minimization is not None:
+            self.minimization.warn_of_inherited_additivity()
         if self.minimization is not None and not self.minimization.is_additive:
             warn_once(
                 "A line search does not see what adjust_gradients changes, and may stop at a wrong point. Remove "
