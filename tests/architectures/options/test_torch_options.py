@@ -39,6 +39,14 @@ class Adapted(nn.Module):
         return found
 
 
+@pytest.fixture(autouse=True)
+def seeded_weights():
+    """A few initializations of `Adapted` have only dead ReLUs, so that its head is never trained."""
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        yield
+
+
 def run(module: ModuleType, model: TorchModel, **options: Any) -> rc.History:
     app = module.app(model, shares(4), rounds=2, lr=0.1, seed=1, **OPTIONS.get(module, {}), **options)
     return rc.run_sync(app, engine="sim", verify_messages=True)
