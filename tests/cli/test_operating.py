@@ -177,10 +177,11 @@ def test_a_closed_terminal_ends_a_run_with_a_summary(start, engine):
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_a_role_may_print_between_the_closing_of_the_terminal_and_its_signal(start, unbuffered):
+@pytest.mark.parametrize("engine", ["local", "processes"])
+def test_a_role_may_print_between_the_closing_of_the_terminal_and_its_signal(start, unbuffered, engine):
     outer, inner = os.openpty()
     before = ["env", "--default-signal=HUP", f"PYTHONUNBUFFERED={unbuffered}"]
-    run = start("run project.py", before, stdout=inner)  # not its controlling terminal, so the kernel sends nothing
+    run = start(f"run project.py --engine {engine}", before, stdout=inner)  # no controlling terminal, so no signal
     os.close(inner)
     while not read_record("metrics.jsonl"):
         os.read(outer, 65_536)
@@ -211,3 +212,16 @@ def test_the_units_are_valid(tmp_path):
     done = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True)
     assert (len(units), done.returncode) == (2, 0), done.stderr
     assert "rolecall-" not in done.stderr
+
+
+@pytest.mark.parametrize("engine", ["local", "processes"])
+def test_a_disowned_run_continues_if_its_terminal_closes_while_it_starts(start, engine):
+    waiting = "import os, time\nprint('loading', flush=True)\nwhile os.isatty(1): time.sleep(0.01)\nprint('loaded')\n"
+    Path("project.py").write_text(waiting + PROJECT.replace("100_000", "3"))
+    outer, inner = os.openpty()
+    run = start(f"run project.py --engine {engine}", stdout=inner)
+    os.close(inner)
+    os.read(outer, 65_536)
+    os.close(outer)
+    assert run.wait() == 0
+    assert read_record("metrics.jsonl").count("\n") == 2

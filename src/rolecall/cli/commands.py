@@ -34,6 +34,7 @@ from rolecall.cli.options import report_failure
 from rolecall.core.files import open_standard_streams
 from rolecall.observe.events import EventStream, Failure
 from rolecall.observe.failures import SHORT, ExitCode
+from rolecall.runtime.hosting.terminal import tolerate_closed_terminal
 
 
 class _Commands(TyperGroup):
@@ -103,6 +104,7 @@ def rolecall(
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit code; `arguments` defaults to those of the process."""
     open_standard_streams()
+    tolerate_closed_terminal()
     given = list(sys.argv[1:] if arguments is None else arguments)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # a terminal that lacks a character gets its code

@@ -30,7 +30,7 @@ from rolecall.core.context import set_library
 from rolecall.core.errors import Aborted
 from rolecall.core.files import open_standard_streams
 from rolecall.core.randomness import lent
-from rolecall.runtime.hosting.terminal import discard_closed_terminal, tolerate_closed_terminal
+from rolecall.runtime.hosting.terminal import discard_closed_terminal
 from rolecall.runtime.messaging.failures import of_a_task
 
 # ----------------------------------------------------------------------------------------------------- signal handlers
@@ -216,7 +216,6 @@ class Interrupts(AbstractContextManager["Interrupts"]):
         stop: anyio.Event | None = None,
     ) -> None:
         self._notice, self._last_words, self._stop = notice, last_words, stop
-        self._is_command = signals is None
         self._handled = handled(dict.fromkeys(list_stop_signals() if signals is None else signals, self._received))
         self._loop: asyncio.AbstractEventLoop | None = None
         self._scope: anyio.CancelScope | None = None
@@ -226,8 +225,6 @@ class Interrupts(AbstractContextManager["Interrupts"]):
         self._announcer = threading.Thread(target=self._announce, name="rolecall-signal", daemon=True)
 
     def __enter__(self) -> Interrupts:
-        if self._is_command:  # the streams of a user's own program stay as they are
-            tolerate_closed_terminal()
         self._handled.__enter__()
         return self
 
