@@ -8,7 +8,7 @@ import torch
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import dpsgd, etree, fedavg, fedbuff, hfl, ifca, prsgd
+from rolecall.architectures import dpsgd, etree, fedavg, fedbuff, feddyn, hfl, ifca, prsgd
 from rolecall.learn.models import MLP
 
 MODEL = rc.ElementSpec(MLP, options={"hidden": 4, "dataset": "digits"})
@@ -173,3 +173,16 @@ def test_a_resume_names_a_changed_part(module, word, before, after, message, tmp
     assert "is now" not in caplog.text
     train(build(module, rounds=4, **{word: after}), resume=tmp_path)
     assert message in caplog.text and "hunter2" not in caplog.text
+
+
+def test_a_transform_as_text_is_checked_against_the_other_keywords():
+    with pytest.raises(rc.errors.ConfigError, match="needs each neighbour's model"):
+        build(dpsgd, transforms="clip_norm(0.5)", sharing="topk(0.1)")
+
+
+@pytest.mark.parametrize("module", [prsgd, etree, feddyn])
+def test_no_transform_as_text_builds_the_same_application(module, tmp_path, caplog):
+    rc.save(build(module, transforms="none"), tmp_path / "text.yaml")
+    rc.save(build(module), tmp_path / "plain.yaml")
+    assert (tmp_path / "text.yaml").read_text() == (tmp_path / "plain.yaml").read_text()
+    assert "transforms" not in caplog.text

@@ -124,7 +124,7 @@ NAMES: Final[dict[str, Names]] = {
     # Architectures
     "rolecall.architectures.base": moved("architectures.keywords", ServerSettings="Servers"),
     "rolecall.architectures.base.peers": moved("architectures.keywords", Common="Peers"),
-    "rolecall.architectures.base.workloads": moved("learn.merging_names", server_optimizer="read_server_optimizer"),
+    "rolecall.architectures.base.workloads": moved("learn.part_names", server_optimizer="read_server_optimizer"),
     "rolecall.architectures.allreduce": (
         moved(_BASE, "AllReduceAggregator", Part="PartialSum")
         | adapted("allreduce_app", "builders:allreduce_app", "rolecall.architectures.allreduce:app(aggregator=...)")

@@ -1,4 +1,4 @@
-"""Objectives on the command line: as text such as `mine:Penalty(0.1)`, and with fields that `--set` overrides."""
+"""The fields of objectives, which `--set` overrides."""
 
 from __future__ import annotations
 
@@ -13,18 +13,10 @@ from typing import Any
 import numpy as np
 
 from rolecall.core.errors import ConfigError
-from rolecall.learn.codecs.text import build
-from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives
+from rolecall.learn.objectives import Objective
 from rolecall.learn.pytorch.notices import warn_once
 
 _PLAIN = (type(None), bool, int, float, str)
-
-
-def read_objectives(given: object) -> list[Objective]:
-    """Like `list_objectives`, but an objective may also be text."""
-    items = given if isinstance(given, list | tuple) else [] if given is None or given == "none" else [given]
-    makers = {"proximal_term": ProximalTerm}
-    return list_objectives([build(each, "objective", makers, {}) if isinstance(each, str) else each for each in items])
 
 
 def read_settings(objective: Any) -> dict[str, Any]:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
-from inspect import ismethod
+from inspect import get_annotations, ismethod
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from rolecall.core.annotations import signature_of
@@ -110,7 +109,7 @@ class Objective(WithFields):
     """
 
     def __init_subclass__(cls, **keywords: Any) -> None:
-        for name in inspect.get_annotations(cls).keys() & {"least_steps", "is_additive"}:
+        for name in get_annotations(cls).keys() & {"least_steps", "is_additive"}:
             is_field = "__init__" not in vars(cls) and "ClassVar" not in str(cls.__annotations__[name])
             if is_field and isinstance(default := getattr(cls, name), int):  # it must not take the first argument
                 setattr(cls, name, dataclasses.field(default=default, kw_only=True))

@@ -30,7 +30,7 @@ from rolecall.core.options import (
 )
 from rolecall.core.randomness import is_packaged
 from rolecall.core.scores import MainMetric
-from rolecall.learn.merging_names import read_rule, read_server_optimizer
+from rolecall.learn.part_names import read_rule, read_server_optimizer, read_transforms
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ COMMON_WORDS: Final = (
     "privacy", "objective", "transforms",
 )  # fmt: skip
 """The keywords that every builder either applies or refuses with a reason."""
-_READERS: Final = {"rule": read_rule, "optimizer": read_server_optimizer}
+_READERS: Final = {"rule": read_rule, "optimizer": read_server_optimizer, "transforms": read_transforms}
 
 
 class UnknownKeyword(TypeError):

@@ -4,34 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
-from typing import Final, cast
 
 from msgspec import structs
 
 import rolecall as rc
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import Build, extend_role, role_class
-from rolecall.architectures.base.families.elements import instance, show
 from rolecall.architectures.base.training.local import Minimizing
 from rolecall.architectures.base.transforming import Transforming
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range, matches
 from rolecall.core.options import Configurable
 from rolecall.learn import Trainable
-from rolecall.learn.codecs.text import build as build_from_text
-from rolecall.learn.objective_settings import apply_settings, read_objectives, read_settings
+from rolecall.learn.objective_settings import apply_settings, read_settings
 from rolecall.learn.objectives import Objective, check_methods, require_support
-from rolecall.learn.transforms import (
-    ClipNorm,
-    Scale,
-    SignFlip,
-    Transform,
-    is_same_client,
-    list_chosen_clients,
-    name_chosen_clients,
-)
-
-_TRANSFORMS: Final = {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale}
+from rolecall.learn.part_names import read_objectives, read_transforms
+from rolecall.learn.transforms import Transform, is_same_client, list_chosen_clients, name_chosen_clients
 
 
 class Seams(Configurable):
@@ -56,7 +44,7 @@ def with_seams(build: Build, app: rc.App, trainers: str) -> rc.App:
             settings = [{name: f"${{{prefixes[index]}.{name}}}" for name in own} for index, own in groups.items()]
             element = rc.ElementSpec(factory=apply_settings, options={"objectives": objectives, "settings": settings})
         app = _with_objectives(build, app, trainers, objectives, local_objective=element)
-    return _with_transforms(app, build.get("transforms") or (), build.sites.names if build.sites else ())
+    return _with_transforms(app, build.get("transforms"), build.sites.names if build.sites else ())
 
 
 def with_algorithm_objective(
@@ -93,12 +81,7 @@ def _with_objectives(
 
 def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App:
     """Give the transforms to each role whose class lists one of their stages in `transform_stages`."""
-    items = cast("Sequence[object]", given if isinstance(given, list | tuple) else [] if given == "none" else [given])
-    items = [build_from_text(each, "transforms", _TRANSFORMS, {}) if isinstance(each, str) else each for each in items]
-    transforms = [name_chosen_clients(each, sites) for each in items if isinstance(each, Transform)]
-    if others := [instance("transforms", each) for each in items if not isinstance(each, Transform)]:
-        hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
-        raise ConfigError("transforms", f"found {show(others[0])}", hint=hint)
+    transforms = [name_chosen_clients(each, sites) for each in read_transforms(given)]
     if idle := [each for each in transforms if not each.list_stages()]:
         hint = "Override on_client, on_server or on_result"
         raise ConfigError("transforms", f"{type(idle[0]).__name__} has no effect", hint=hint)

@@ -15,7 +15,6 @@ from rolecall.architectures.base.transforming import has_transforms, transform_c
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Transform
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate
 from rolecall.learn.sharing import Full, Sharing, SharingState, check_sharing, decode_shared, make_sharing
@@ -225,9 +224,7 @@ def read_sharing(*given: AnySharing) -> Sharing | None:
 
 def has_on_server(build: Build) -> bool:
     """Return whether a call has a transform of the models that a node receives."""
-    given: Any = build["transforms"]
-    transforms = cast("Sequence[object]", given if isinstance(given, list | tuple) else [given])
-    return any(isinstance(each, Transform) and "on_server" in each.list_stages() for each in transforms)
+    return any("on_server" in each.list_stages() for each in build["transforms"])
 
 
 def sharing_elements(build: Build, **guarantees: bool) -> dict[str, rc.ElementSpec]:

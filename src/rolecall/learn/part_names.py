@@ -1,4 +1,4 @@
-"""The aggregation rule and the server optimizer that a builder was given: objects, or text such as `krum(2)`."""
+"""A builder's rule, server optimizer, objectives and transforms: objects, or text such as `krum(2)`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Any, Final
 from rolecall.core.errors import ConfigError
 from rolecall.learn import merging
 from rolecall.learn.codecs.text import Makers, build
+from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives
+from rolecall.learn.transforms import ClipNorm, Scale, SignFlip, Transform
 
 _RULES: Final[Makers] = {
     "weighted_mean": merging.WeightedMean,
@@ -40,6 +42,26 @@ def read_server_optimizer(given: Any) -> Any:
         hint = "Set the clients' optimizer on their model: TorchModel(Net, optimizer='adamw')"
         raise ConfigError("optimizer", f"{shown} is not a server optimizer such as FedAdam()", hint=hint)
     return _require_instance("optimizer", given)
+
+
+def read_objectives(given: object) -> list[Objective]:
+    """Like `list_objectives`, but an objective may also be text."""
+    return list_objectives(_build_each(given, "objective", {"proximal_term": ProximalTerm}))
+
+
+def read_transforms(given: object) -> tuple[Transform, ...]:
+    """Return None, one transform or several as a tuple; raise `ConfigError` for anything else."""
+    items = _build_each(given or None, "transforms", {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale})
+    for each in items:
+        if not isinstance(_require_instance("transforms", each), Transform):
+            hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
+            raise ConfigError("transforms", f"found {each!r}", hint=hint)
+    return tuple(items)
+
+
+def _build_each(given: object, kind: str, makers: Makers) -> list[Any]:
+    items = given if isinstance(given, list | tuple) else [] if given is None or given == "none" else [given]
+    return [build(each, kind, makers, {}) if isinstance(each, str) else each for each in items]
 
 
 def _build(text: str, kind: str, classes: Makers, protocol: type) -> Any:
