@@ -252,6 +252,16 @@ class State(Generic[S]):
             ) from None
 
 
+class OptionalState(State[S]):
+    """The state of an extension that a resumed run may add or remove. Its name is unique among these."""
+
+    declared: ClassVar[dict[str, State[Any]]] = {}
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        super().__set_name__(owner, name)
+        self.declared[name] = self
+
+
 class CombinedStates(msgspec.Struct):
     """Base of the struct that has a field for each state of a role; the fields of those states can be read from it."""
 
@@ -288,4 +298,9 @@ def declared_state(cls: type) -> State[Any] | None:
     found = members_of(cls, State)
     for state in found.values():
         state.fresh(cls)
-    return _States(found) if len(found) > 1 else next(iter(found.values()), None)
+    return combine_states(found)
+
+
+def combine_states(parts: dict[str, State[Any]]) -> State[Any] | None:
+    """Return several states as one, a single one as it is, and None for none."""
+    return _States(parts) if len(parts) > 1 else next(iter(parts.values()), None)

@@ -13,6 +13,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures.base.host import merging, warn_once
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
 from rolecall.learn.transforms import Stage, Transform, TransformContext
@@ -32,7 +33,7 @@ class Transforming(rc.Extension):
     """Extends a role whose class lists `transform_stages`: holds the transforms, and their state."""
 
     update_transforms: list[Transform] = rc.element()
-    transform_state = rc.State(TransformState)
+    transform_state = OptionalState(TransformState)
 
     def _apply_transforms(self, stage: Stage, change: Tensors, step: int, **known: Any) -> Tensors:
         mark_applied(self, stage)

@@ -11,10 +11,10 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.models import round_of
+from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.pinning import is_pinned
 from rolecall.runtime.hosting.role_host import ResolvedRole
-from rolecall.runtime.hosting.snapshot import snapshot_type
 from rolecall.runtime.hosting.waits import list_some
 
 WAIT_S: Final = 30.0
@@ -113,9 +113,9 @@ def find_lagging_roles(run: RunState) -> set[RoleId]:
         return set()
     rounds = {role: 0 for role in run.lockstep_mains if can_catch_up(run, role)}
     for role in rounds.keys() & resumed.roles.keys():
-        saved, kind = resumed.roles[role], snapshot_type(run.roles[role].role_class)
+        saved, kind = resumed.roles[role], run.roles[role].role_class
         kept = saved.reference
-        rounds[role] = (round_of(saved.of_type(kind, f"{role}: state").state) if kept is None else kept.round) or 0
+        rounds[role] = (round_of(read_snapshot(saved, role, kind).state) if kept is None else kept.round) or 0
     common = min(resumed.round, max(rounds.values(), default=0))
     started = {RoleId(call.role).home for call in calls(run.app)}
     return {role for role, round in rounds.items() if round < common and role.home not in started}

@@ -25,6 +25,7 @@ from rolecall.engines.handle import IN_CONDUCTOR_POD
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import HeldModel, StateSummary, params_of, round_of
 from rolecall.engines.node.reports import FOREVER, Legend, SnapshotReference, TypedValue
+from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, is_after, pack_metrics
 from rolecall.engines.recovery.checkpoints import Checkpoints, continue_time
 from rolecall.engines.recovery.migration import RolePlaces
@@ -36,7 +37,6 @@ from rolecall.engines.recovery.resuming import (
     score_rounds,
 )
 from rolecall.observe.curve import Series
-from rolecall.runtime.hosting.role_host import snapshot_type
 
 PERIOD_S: Final = 60.0
 """How often there is a checkpoint, about, where nobody has said after how many rounds."""
@@ -410,7 +410,7 @@ class Checkpointer:
         return choose_model_role(self._run, summaries | {role: each.model for role, each in kept.items()}, kept)
 
     def _state(self, role: RoleId, saved: TypedValue) -> Any:
-        return saved.of_type(snapshot_type(self._run.roles[role].role_class), f"{role}: state").state
+        return read_snapshot(saved, role, self._run.roles[role].role_class).state
 
     def _warn(self, why: str, *, is_model_new: bool = False) -> None:
         if not is_model_new and self._stat_model() is not None:

@@ -19,9 +19,9 @@ from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.node.reports import DeclaredState, TypedValue
+from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.runtime.hosting.constructors import CONSTRUCTORS, may_construct_late
 from rolecall.runtime.hosting.run_cache import ClosedRole
-from rolecall.runtime.hosting.snapshot import snapshot_type
 
 
 def dormant_nodes(run: RunState, *, closes_resumed: bool = False) -> dict[str, tuple[str, ...]]:
@@ -62,7 +62,7 @@ def _restore_closed(run: RunState, role: RoleId, saved: TypedValue) -> ClosedRol
     if hosting is None or not all(is_packaged(getattr(hosting.role_class, name)) for name in CONSTRUCTORS):
         return None
     try:
-        snapshot = saved.of_type(snapshot_type(hosting.role_class), f"{role}: state")
+        snapshot = read_snapshot(saved, role, hosting.role_class)
         made = hosting.role_class(**hosting.options)
     except Exception:
         return None

@@ -59,6 +59,7 @@ from rolecall.engines.node.reports import (
     packed,
 )
 from rolecall.engines.node.restarting import RoutineProgress, RoutineTimes, reset_state, start_together
+from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.engines.node.saving import RoleStates, list_roles
 from rolecall.engines.node.site_data import DataAgent, describe_data, describe_new_data
 from rolecall.engines.node.tracing import start_tracing, stop_tracing
@@ -67,7 +68,6 @@ from rolecall.engines.placement.monitor import MonitoredNode
 from rolecall.runtime.hosting.activity import ActivityProbe
 from rolecall.runtime.hosting.context import NodeOptions, Target
 from rolecall.runtime.hosting.pinning import is_pinned
-from rolecall.runtime.hosting.role_host import snapshot_type
 from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
@@ -563,7 +563,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         for role, given in saved.items():
             value, instance = await self._fetch_snapshot(role, given), self._instance(role)
             with restoring_devices():
-                snapshot = value.of_type(snapshot_type(type(instance.role)), f"{role}: state")
+                snapshot = read_snapshot(value, role, type(instance.role))
             if self._policy.strict and snapshot.elements is not None:
                 await self._admit_names(role, snapshot.elements.names)
             instance.hosting = replace(instance.hosting, snapshot=snapshot)

@@ -28,7 +28,7 @@ from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, rou
 from rolecall.engines.node.private_rules import filter_record, refuse, require_command, require_service, withhold_reason
 from rolecall.engines.node.private_store import PrivateStore, SiteSnapshot
 from rolecall.engines.node.reports import DeployRequest, KeepRequest, Reported, RoleState, SnapshotReference, TypedValue
-from rolecall.engines.node.saving import require_same_state
+from rolecall.engines.node.saved_states import require_same_state
 from rolecall.engines.node.site_agent import SiteAgent
 from rolecall.learn.frozen import compute_checksums, compute_frozen_checksums, find_differences
 from rolecall.learn.model import personal

@@ -12,11 +12,8 @@ import msgspec
 from rolecall.app.main_metric import read_main_metric
 from rolecall.app.spec import App
 from rolecall.app.structure import calls
-from rolecall.core.declarations import declarations
-from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Status
-from rolecall.core.role import Role
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModels
@@ -26,30 +23,10 @@ from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance, snapshot_type
 from rolecall.runtime.hosting.rounds import RoundGate
 
-_MAPS = {bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF)}
-"""The first bytes of a map in MessagePack."""
-
 
 def list_roles(node: Node) -> list[RoleInstance]:
     """Return the roles of a node without its agent."""
     return [instance for instance in node.instances if instance is not node.native]
-
-
-def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None) -> None:
-    """Raise `ConfigError`, or the known `cause`, if a role would use no field of its saved state, and start again."""
-    declared = declarations(role_class).state
-    found = saved.of_type(_SavedState, f"{role}: state").state
-    if declared is None or bytes(memoryview(found)[:1]) not in _MAPS:
-        return
-    before, now = msgspec.msgpack.decode(found, type=dict[str, msgspec.Raw]), declared.type.__struct_encode_fields__
-    if before and before.keys().isdisjoint(now):
-        problem = f"the saved state of {role} has the fields {', '.join(before)}, and its class has {', '.join(now)}"
-        hint = "Use the same class, extensions and options as in that run, or start again without resume"
-        raise cause or ConfigError("resume", problem, hint=hint)
-
-
-class _SavedState(msgspec.Struct):
-    state: msgspec.Raw
 
 
 class RoleStates:

@@ -41,7 +41,7 @@ from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import list_keys
-from rolecall.engines.node.saving import require_same_state
+from rolecall.engines.node.saved_states import read_snapshot, require_same_state
 from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
 from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.ledger import Ledger
@@ -49,7 +49,6 @@ from rolecall.engines.recovery.ledger_places import ACCOUNT_FILE, find_privacy_m
 from rolecall.engines.recovery.parts import describe_parts
 from rolecall.engines.targets import has_protection
 from rolecall.runtime.hosting.elements import built
-from rolecall.runtime.hosting.role_host import snapshot_type
 
 _CHECKPOINT, _MODEL = "{}-checkpoint.safetensors", {"last": "model.safetensors", "best": "best-model.safetensors"}
 CHECKPOINT_FILES = (*_MODEL.values(), PREPROCESSING_FILE, *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
@@ -417,7 +416,7 @@ def _require_same_models(checkpoint: Checkpoint, deployed: Deployment) -> None:
         made = hosting.role_class
         if "model" not in hosting.elements or (made, "memory") in asked or checkpoint.roles[hosting.id].reference:
             continue
-        state = checkpoint.roles[hosting.id].of_type(snapshot_type(made), f"{hosting.id}: state").state
+        state = read_snapshot(checkpoint.roles[hosting.id], hosting.id, made).state
         parts = [state, *(getattr(state, name) for name in getattr(state, "__struct_fields__", ()))]
         for kept in ("params", "memory"):
             found = next((found for part in parts if isinstance(found := getattr(part, kept, None), Tensors)), None)

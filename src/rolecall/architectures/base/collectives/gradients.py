@@ -19,6 +19,7 @@ from rolecall.architectures.base.peers.replicas import PeerState, Replica
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.architectures.base.transforming import Transforming, TransformState, has_transforms, transform_change
 from rolecall.core.errors import ConfigError
+from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, OptimizerState, ServerOptimizer, apply_gradient, lr_at
 from rolecall.learn.merging import step_trained
@@ -100,7 +101,7 @@ class CommonStepping(rc.Extension, RejoiningReplica):
     """
 
     outer_optimizer: ServerOptimizer | None = rc.element(optional=True)
-    common_state = rc.State(CommonState)
+    common_state = OptionalState(CommonState)
     next_common_state: CommonState | None = None
 
     async def finish_round(self, params: Tensors) -> None:

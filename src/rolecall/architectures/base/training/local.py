@@ -16,6 +16,7 @@ from rolecall.architectures.base.training.model_needs import OBJECTIVES, ModelNe
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
+from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import computation, training
 from rolecall.learn.objectives import ObjectiveCall, list_objectives
@@ -36,7 +37,7 @@ class Minimizing(rc.Extension):
 
     algorithm_objective: learn.Objective | list[learn.Objective] = rc.element(default=list)
     local_objective: list[learn.Objective] = rc.element(default=list)
-    objective_state = rc.State(ObjectiveState)
+    objective_state = OptionalState(ObjectiveState)
     has_used_objectives = False
     training_start: Tensors | None = None
     """The model that objectives see as `received`, while the role trains in several calls."""

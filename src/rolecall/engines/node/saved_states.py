@@ -1,0 +1,71 @@
+"""Reads the saved snapshot of a role whose class may have gained or lost states since."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from types import SimpleNamespace
+from typing import Any, get_args
+
+import msgspec
+
+from rolecall.core.annotations import members_of
+from rolecall.core.declarations import declarations
+from rolecall.core.errors import ConfigError
+from rolecall.core.ids import RoleId
+from rolecall.core.role import CombinedStates, OptionalState, Role, State, combine_states
+from rolecall.engines.node.reports import TypedValue
+from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
+from rolecall.wire.serialization.subclasses import split
+
+
+class _SavedFields(msgspec.Struct):
+    state: dict[str, msgspec.Raw] | None
+
+
+def read_snapshot(saved: TypedValue, role: RoleId, role_class: type[Role]) -> RoleSnapshot[Any, Any]:
+    """Return a role's snapshot; an `OptionalState` that it lacks starts empty, and one too many is dropped."""
+    kind, where = snapshot_type(role_class), f"{role}: state"
+    before, now = _find_declaration(role_class, _list_fields(saved)), declarations(role_class).state
+    if before is not now:
+        kind = RoleSnapshot[before and before.type, get_args(kind)[1]]  # type: ignore[misc]
+    snapshot: RoleSnapshot[Any, Any] = saved.of_type(kind, where)
+    if before is now:
+        return snapshot
+    states = SimpleNamespace(**{name: each.fresh(role_class) for name, each in OptionalState.declared.items()})
+    if before is not None:
+        before.write(states, snapshot.state)
+    return msgspec.structs.replace(snapshot, state=now and now.read(states))
+
+
+def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None) -> None:
+    """Raise `ConfigError`, or the known `cause`, if a role would have to start one of its states again."""
+    before = _list_fields(saved)
+    if not before or (declared := _find_declaration(role_class, before)) is None:
+        return
+    now = declared.type.__struct_encode_fields__
+    if not (all if issubclass(declared.type, CombinedStates) else any)(name in before for name in now):
+        problem = f"the saved state of {role} has the fields {', '.join(before)}, and its class has {', '.join(now)}"
+        hint = "Use the same class, extensions and options as in that run, or start again without resume"
+        raise cause or ConfigError("resume", problem, hint=hint)
+
+
+def _list_fields(saved: TypedValue) -> tuple[str, ...]:
+    """Return the fields of the state in a snapshot, if it names any."""
+    try:
+        head = saved.arrays[0].data if saved.is_head_apart else saved.head
+        return tuple(msgspec.msgpack.decode(split(head)[1], type=_SavedFields).state or ())
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, IndexError):  # decoding it reports any damage
+        return ()
+
+
+@lru_cache(maxsize=64)
+def _find_declaration(role_class: type[Role], fields: tuple[str, ...]) -> State[Any] | None:
+    """Return the state that a class would declare with those optional states that were saved in `fields`."""
+    now = members_of(role_class, State)
+    required = {name: each for name, each in now.items() if not isinstance(each, OptionalState)}
+    before = dict(required)
+    for name, each in OptionalState.declared.items():
+        is_alone = not required and fields == each.type.__struct_encode_fields__  # and so saved without its name
+        if is_alone or {name, *required} <= set(fields):
+            before[name] = each
+    return declarations(role_class).state if before.keys() == now.keys() else combine_states(before)
