@@ -19,6 +19,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.training.local import may_keep_memory
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, check_values, with_default
 from rolecall.core.tensors import Tensors
@@ -63,7 +64,7 @@ class InnerTrainer(Trainer, takes="local_steps batch_size lr epochs keep_optimiz
         self._given_local_steps = self.local_steps  # a subclass may change it during the run
         memory = await merging(self, params, Tensors.__or__, self.inner.optimizer, self.training.memory or NO_TENSORS)
         found = await self._train_model(self._inner_model, params, step, seed, memory)
-        if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later rounds
+        if await may_keep_memory(self, found, self.round):
             self.inner.optimizer, personal = await merging(self, found.memory, _split_memory, found.memory)
             self.training.memory = personal or None
         return found.update

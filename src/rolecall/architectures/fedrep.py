@@ -15,8 +15,8 @@ import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, has_personal_layers, model_element
-from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
+from rolecall.architectures.base.training.local import may_keep_memory
 from rolecall.architectures.base.training.model_needs import OBJECTIVES, ModelNeed
 from rolecall.architectures.fedavg import FEDAVG, assemble_variant
 from rolecall.core.errors import ConfigError
@@ -59,7 +59,7 @@ class FedRepTrainer(PersonalTrainer):
         common, of_body = split_memory(self.training.memory)
         memory = common | self.own.own_memory if self.own.own_memory else common
         found = await self.train_extra(params, step, self.head_epochs, memory, objective=[Freeze(set(params))])
-        if await merging(self, found.memory, found.memory.isfinite):
+        if await may_keep_memory(self, found, self.round):
             common, self.own.own_memory = split_memory(found.memory)
             self.training.memory = common | of_body
         self.extra_objective = Freeze(personal(params, found.memory).keys() - params.keys())

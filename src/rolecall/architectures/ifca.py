@@ -88,8 +88,8 @@ class ClusterCoordinator(PersonalCoordinator):
         if isinstance(self, PeriodicTests) and self.is_test_due(round):  # clients are tested with their choice
             await self._offer(self.trainers.within(quorum=0, deadline_s=self.deadline_s), round)
         sizes = [*map([*state.of.values()].count, range(self.clusters))]
-        if 0 in sizes and (len(state.of) >= len(self.trainers) or round == self.rounds):
-            text = "round %d: a cluster has no client (sizes: %s), and may stay empty. Try another seed or clusters=."
+        if 0 in sizes and (len(state.of) >= len(self.trainers) or round in (1, self.rounds)):
+            text = "round %d: a cluster has no client (sizes: %s), and may stay empty. Vary seed, clusters or fraction."
             warn_once(self, "empty", text, round, sizes)
         return models[sizes.index(max(sizes))]
 

@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import ditto, dpsgd, fedavg, ifca, local_only
+from rolecall.architectures import ditto, dpsgd, fedavg, fedrep, ifca, local_only
 from rolecall.learn import TorchModel
 
 X = torch.linspace(-1, 1, 16).reshape(8, 2)
@@ -54,3 +54,8 @@ def test_a_weight_with_three_names_has_the_clients_value_under_each():
     own = history.models["client1/trainer"]
     assert own["0.weight"].tolist() == own["2.weight"].tolist() == own["3.weight"].tolist() != [[0.5, 0.5]] * 2
     assert history.tied_names == {"2.weight": "0.weight", "3.weight": "0.weight"}
+
+
+def test_fedrep_does_not_take_the_bias_of_a_tied_layer_for_its_head():
+    with pytest.raises(rc.errors.RolecallError, match=r"'3.weight' is tied to '2.weight'.*local='3.\*'"):
+        rc.run_sync(fedrep.app(TorchModel(make_net(), loss="mse"), SITES, rounds=1))

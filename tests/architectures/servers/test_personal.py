@@ -329,3 +329,9 @@ def test_the_default_head_of_fedrep_is_a_whole_layer():
     net = make_net()
     nn.utils.parametrizations.weight_norm(net[2])
     assert list(TorchModel(net).with_personal_head().parameters()) == ["0.weight", "0.bias"]
+
+
+@pytest.mark.parametrize(("fraction", "warns"), [(0.25, True), (0.5, False)])
+def test_ifca_warns_at_once_if_the_first_round_cannot_fill_its_clusters(fraction, warns, caplog):
+    rc.run_sync(ifca.app(NET, DATA, fraction=fraction, rounds=2), seed=SEED)
+    assert ("round 1: a cluster has no client" in caplog.text) == warns

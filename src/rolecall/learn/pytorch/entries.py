@@ -26,7 +26,7 @@ class Entries(NamedTuple):
     `whole` has every name in `state_dict()`. `shared` travel, `local` are personal layers. `own` is what training may
     change beside them, such as counters that do not travel: it is as at the start in each training. `frozen_norms`
     names the normalization layers that were given frozen and in evaluation mode, and whose statistics may still change.
-    `ties` maps each further name of a shared tensor to its first.
+    `ties` maps each further name of a shared tensor to its first. `masks` are constant buffers with infinities.
     """
 
     whole: dict[str, Part]
@@ -35,6 +35,7 @@ class Entries(NamedTuple):
     own: dict[str, Part]
     frozen_norms: tuple[str, ...]
     ties: Mapping[str, str] = {}
+    masks: tuple[str, ...] = ()
 
     @property
     def changing(self) -> frozenset[str]:
@@ -94,7 +95,8 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
             layer.train = _stay  # type: ignore[method-assign, assignment]
     sent, kept, own = ({name: whole[name] for name in names if name in kind} for kind in (shared, personal, rest))
     ties = {name: first for first, all_of in names.items() for name in all_of[1:]}
-    return Entries(whole, sent, kept, own, tuple(name for name in norms if f"{name}.running_mean" not in rest), ties)
+    frozen_norms = tuple(name for name in norms if f"{name}.running_mean" not in rest)
+    return Entries(whole, sent, kept, own, frozen_norms, ties, tuple(sorted(masks)))
 
 
 def _find_frozen_norms(module: nn.Module) -> list[str]:

@@ -82,7 +82,7 @@ class Minimization:
             device=settings.device,
             state=settings.state,
             received_parameters={name: value.clone() for name, value in shared.items()},
-            changing=entries.changing,
+            changing=entries.changing.difference(entries.masks),
             freeze=partial(_freeze, template, net, entries, received, settings.device),
         )
 

@@ -312,6 +312,10 @@ class TorchModel:
         if not head or head.keys() >= set(trained):
             problem = "it trains only one layer, so a personal head would leave nothing to share"
             raise ConfigError(repr(self), problem, hint="Add a layer, or name the head: TorchModel(Net, local='bias')")
+        for name, first in self._entries.ties.items():
+            if name.startswith(f"{layers[-1]}.") and first in trained and first not in head:
+                hint = f"Untie them, or make both personal: TorchModel(Net, local='{layers[-1]}.*')"
+                raise ConfigError(repr(self), f"the head's {name!r} is tied to {first!r} of the body", hint=hint)
         model = copy.deepcopy(self)
         body = {name: part for name, part in shared.items() if name not in head}
         model._entries = self._entries._replace(shared=body, local=head)

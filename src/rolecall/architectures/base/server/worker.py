@@ -18,7 +18,12 @@ from rolecall.architectures.base.encoding import EXACT, encode_trained, require_
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.links import Push as Push
-from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
+from rolecall.architectures.base.training.local import (
+    compute_gradient,
+    may_keep_memory,
+    require_objectives_used,
+    train_locally,
+)
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
 from rolecall.architectures.base.transforming import has_transforms, transform_change
@@ -158,7 +163,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
             keep_optimizer=self.keep_optimizer,
             memory=self.training.memory,
         )
-        if await merging(self, found.memory, found.memory.isfinite):  # else one bad batch would spoil all later jobs
+        if await may_keep_memory(self, found, job.round):
             self.training.memory = found.memory or None
         update = found.update
         samples = update.samples if steps else epochs * len(data)

@@ -11,7 +11,7 @@ import msgspec
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures.base.host import warn_of_lost_state
+from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_once
 from rolecall.architectures.base.training.model_needs import OBJECTIVES, ModelNeed
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.channels import Channel
@@ -109,6 +109,21 @@ async def train_locally(
     found = await role.compute(train, cost=rc.Batches(samples, size))
     warn_of_lost_state(role, found.memory or getattr(role, "has_personal_model", False))
     return found
+
+
+async def may_keep_memory(role: rc.Role, found: learn.Trained, round: int) -> bool:
+    """Return whether the memory after a training is finite; else one bad batch would spoil all later rounds."""
+    memory, params = found.memory, found.update.params
+    if not memory or await merging(role, memory, memory.isfinite):
+        return True
+    if await merging(role, params, params.isfinite):  # so its receiver has nothing to report
+        odd = (name for name in memory if not memory.select({name: name}).isfinite())
+        text = (
+            "round %d: %r is not finite, so personal layers and optimizer state stay as they were in each such round. "
+            "Lower lr or, if it is a constant buffer, register it with persistent=False."
+        )
+        warn_once(role, "memory", text, round, await merging(role, memory, lambda: next(odd)))
+    return False
 
 
 async def compute_gradient(

@@ -17,7 +17,7 @@ from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.training.local import compute_gradient, train_locally
+from rolecall.architectures.base.training.local import compute_gradient, may_keep_memory, train_locally
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.options import added_later, constructor_options
@@ -238,8 +238,7 @@ class Trainer(Learner, LocalTester):
         if self.keep_optimizer:
             require_kept_optimizer(self.model)
         found = await self._train_model(self.model, params, step, seed, self.training.memory)
-        # One bad batch must not spoil all later rounds.
-        if not found.memory or await merging(self, found.memory, found.memory.isfinite):
+        if await may_keep_memory(self, found, self.round):
             self.training.memory = found.memory or None
         if self._given_local_steps is None:
             return found.update
