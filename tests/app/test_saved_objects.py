@@ -186,3 +186,10 @@ def test_no_transform_as_text_builds_the_same_application(module, tmp_path, capl
     rc.save(build(module), tmp_path / "plain.yaml")
     assert (tmp_path / "text.yaml").read_text() == (tmp_path / "plain.yaml").read_text()
     assert "transforms" not in caplog.text
+
+
+@pytest.mark.parametrize("default", [None, "clip_norm(0.01)"])
+def test_a_variant_may_have_transforms_by_default(default):
+    variant = dpsgd.app.architecture.variant("mine", defaults={"transforms": default})
+    app = variant.build(MODEL, "digits", {"clients": 6, "rounds": 2, "batch_size": 128, "seed": 1})
+    assert train(app) == train(build(dpsgd, transforms=default))

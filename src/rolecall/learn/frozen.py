@@ -9,7 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
+
+NEW_RUN = "To train or share other layers, load the saved model into the module and start a new run"
 
 
 def compute_checksums(tensors: Tensors, names: Iterable[str]) -> dict[str, int]:
@@ -28,6 +31,19 @@ def compute_frozen_checksums(whole: Tensors, changing: Tensors) -> dict[str, int
 def find_differences(saved: Mapping[str, int], now: Mapping[str, int]) -> list[str]:
     """Return the names that have different checksums in the two."""
     return [name for name, crc in saved.items() if now.get(name, crc) != crc]
+
+
+def require_still_trained(model: Any, saved: Tensors, role: str) -> None:
+    """Raise `ConfigError` if a model has frozen an entry that is trained in `saved`, and would thereby reset it."""
+    if not hasattr(model, "whole"):
+        return
+    sent = model.parameters()
+    if names := {entry.name for entry in saved.spec if entry.part == "trained" and entry.name not in sent}:
+        whole = model.whole(sent)
+        frozen = [entry.name for entry in whole.spec if entry.part == "frozen" and entry.name in names]
+        if reset := find_differences(compute_checksums(saved, frozen), compute_checksums(whole, frozen)):
+            problem = f"{role}: {reset[0]!r} was trained and is now frozen with other values, which would replace it"
+            raise ConfigError("resume", problem, hint=NEW_RUN)
 
 
 @dataclass(eq=False)

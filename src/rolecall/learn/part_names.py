@@ -50,7 +50,7 @@ def read_objectives(given: object) -> list[Objective]:
 
 
 def read_transforms(given: object) -> tuple[Transform, ...]:
-    """Return None, one transform or several as a tuple; raise `ConfigError` for anything else."""
+    """Return a tuple of transforms, given None, one or several; raise `ConfigError` for anything else."""
     items = _build_each(given or None, "transforms", {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale})
     for each in items:
         if not isinstance(_require_instance("transforms", each), Transform):

@@ -118,3 +118,11 @@ def record_frames(frames):
         return received
 
     return recording
+
+
+class Refrozen(Model):
+    def parameters(self):
+        return rc.Tensors({"head": np.zeros(2)})
+
+    def whole(self, params):
+        return params | rc.Tensors({"w": np.zeros(2)}, {"w": "frozen"})

@@ -319,3 +319,10 @@ def test_killed_site_without_save_dir_restarts_from_its_snapshot(tmp_path, monke
     assert "client1" in history.lost_nodes
     assert history.final.digest() == expected
     assert list(tmp_path.glob("state/rolecall-private/client1/*/snapshots/*/restart-*"))
+
+
+@pytest.mark.soak
+def test_freezing_a_trained_layer_on_a_private_node_fails_the_resume(private, tmp_path):
+    private.run(study.peers(2, 1), checkpoints=tmp_path)
+    with pytest.raises(rc.errors.RolecallError, match="'w' was trained and is now frozen"):
+        private.run(study.peers(2, 2, study.Refrozen), resume=tmp_path)

@@ -24,14 +24,14 @@ from rolecall.core.records import Metric
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestRound
-from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, round_of, with_tied_names
+from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, params_of, round_of, with_tied_names
 from rolecall.engines.node.private_rules import filter_record, refuse, require_command, require_service, withhold_reason
 from rolecall.engines.node.private_store import PrivateStore, SiteSnapshot
 from rolecall.engines.node.reports import DeployRequest, KeepRequest, Reported, RoleState, SnapshotReference, TypedValue
 from rolecall.engines.node.saved_states import require_same_state
 from rolecall.engines.node.site_agent import SiteAgent
-from rolecall.learn.frozen import compute_checksums, compute_frozen_checksums, find_differences
-from rolecall.learn.model import personal
+from rolecall.learn.frozen import compute_checksums, compute_frozen_checksums, find_differences, require_still_trained
+from rolecall.learn.model import NO_TENSORS, personal
 from rolecall.runtime.hosting.node import RoleInfo
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.directory import NATIVE
@@ -132,13 +132,23 @@ class PrivateAgent(SiteAgent):
     async def set_up(self) -> dict[str, list[DataLayout]]:
         """Set the roles up, and compare their frozen weights with those of their snapshots."""
         layouts = await super().set_up()
-        for role in self._states.declared(with_failed=False):
+        for role, state in self._states.declared(with_failed=False).items():
+            if self._instance(role).was_saved:
+                await self._check_layers(role, state.value)
             if self._frozen.get(role) and (whole := await self._states.whole_model(role, None)) is not None:
                 now = await anyio.to_thread.run_sync(compute_checksums, whole, self._frozen[role])
                 if names := find_differences(self._frozen[role], now):
                     problem = f"{role} was trained with other frozen weights, such as {names[0]!r}"
                     raise disclose(ConfigError("resume", problem, hint="Use the base model and the seed of that run"))
         return layouts
+
+    async def _check_layers(self, role: RoleId, state: object) -> None:
+        saved = personal(params_of(state) or NO_TENSORS, memory_of(state))
+        try:
+            model = vars(self._instance(role).role).get("model")
+            await anyio.to_thread.run_sync(require_still_trained, model, saved, role)
+        except ConfigError as error:  # it names a layer
+            raise disclose(error) from None
 
     # ------------------------------------------------------------------------------------------ the end
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, get_args
@@ -17,13 +18,15 @@ from rolecall.engines.node.reports import TypedValue
 from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
 from rolecall.wire.serialization.subclasses import split
 
+logger = logging.getLogger(__name__)
+
 
 class _SavedFields(msgspec.Struct):
     state: dict[str, msgspec.Raw] | None
 
 
 def read_snapshot(saved: TypedValue, role: RoleId, role_class: type[Role]) -> RoleSnapshot[Any, Any]:
-    """Return a role's snapshot; an `OptionalState` that it lacks starts empty, and one too many is dropped."""
+    """Return a snapshot; an `OptionalState` that it lacks starts empty, and one that the class lacks is dropped."""
     kind, where = snapshot_type(role_class), f"{role}: state"
     before, now = _find_declaration(role_class, _list_fields(saved)), declarations(role_class).state
     if before is not now:
@@ -38,15 +41,20 @@ def read_snapshot(saved: TypedValue, role: RoleId, role_class: type[Role]) -> Ro
 
 
 def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None) -> None:
-    """Raise `ConfigError`, or the known `cause`, if a role would have to start one of its states again."""
+    """Raise `ConfigError`, or the known `cause`, if a role lacks a saved state or has one that was not saved."""
     before = _list_fields(saved)
     if not before or (declared := _find_declaration(role_class, before)) is None:
         return
     now = declared.type.__struct_encode_fields__
-    if not (all if issubclass(declared.type, CombinedStates) else any)(name in before for name in now):
+    is_combined = issubclass(declared.type, CombinedStates)
+    unused = [name for name in before if is_combined and name not in now]
+    is_saved = set(now) <= set(before) if is_combined else not set(now).isdisjoint(before)
+    if not is_saved or (unused and (cause or len(members_of(role_class, State)) == 1)):
         problem = f"the saved state of {role} has the fields {', '.join(before)}, and its class has {', '.join(now)}"
         hint = "Use the same class, extensions and options as in that run, or start again without resume"
         raise cause or ConfigError("resume", problem, hint=hint)
+    if unused:
+        logger.warning("resume: %s no longer has the state %s, which is dropped", role, ", ".join(unused))
 
 
 def _list_fields(saved: TypedValue) -> tuple[str, ...]:
@@ -63,9 +71,11 @@ def _find_declaration(role_class: type[Role], fields: tuple[str, ...]) -> State[
     """Return the state that a class would declare with those optional states that were saved in `fields`."""
     now = members_of(role_class, State)
     required = {name: each for name, each in now.items() if not isinstance(each, OptionalState)}
+    if len(required) == 1 and set(fields) <= set(next(iter(required.values())).type.__struct_encode_fields__):
+        fields = ()  # they are those of that state, whatever their names
     before = dict(required)
     for name, each in OptionalState.declared.items():
         is_alone = not required and fields == each.type.__struct_encode_fields__  # and so saved without its name
         if is_alone or {name, *required} <= set(fields):
-            before[name] = each
+            before.setdefault(name, each)
     return declarations(role_class).state if before.keys() == now.keys() else combine_states(before)

@@ -423,10 +423,28 @@ def _require_same_models(checkpoint: Checkpoint, deployed: Deployment) -> None:
             if found and (made, kept) not in asked:
                 asked.add((made, kept))
                 model = built(hosting.elements["model"], 0, checkpoint.preprocessing)
+                if any(getattr(part, kept, None) is found and _is_packaged_state(part) for part in parts):
+                    _check_layers(model, hosting.id, found, is_memory=kept == "memory")
                 problem = _other_shape(model, found) if kept == "params" else _other_optimizer(model, found)
                 if problem is not None:
                     hint = "Use the model and the optimizer of that run, or start again without resume"
                     raise ConfigError("resume", f"{hosting.id}: {problem}", hint=hint)
+
+
+def _is_packaged_state(state: object) -> bool:
+    """Return whether rolecall has defined what a state holds; a user's may hold any part of a model."""
+    return any(base.__module__.startswith("rolecall.architectures.") for base in type(state).__mro__)
+
+
+def _check_layers(model: Any, role: RoleId, saved: Tensors, *, is_memory: bool) -> None:
+    """Refuse a model that has frozen a trained layer, and warn of one that exchanges other layers."""
+    from rolecall.learn.frozen import NEW_RUN, require_still_trained  # numpy is slow to import
+    from rolecall.learn.model import NO_TENSORS, personal
+
+    require_still_trained(model, personal(NO_TENSORS, saved) if is_memory else saved, role)
+    if not is_memory and hasattr(model, "whole") and (names := saved.keys() ^ model.parameters().keys()):
+        text = "resume: the model of %s exchanges other layers than before, such as %r, so its updates may fail. %s."
+        logger.warning(text, role, min(names), NEW_RUN)
 
 
 def _other_shape(model: Any, params: Tensors) -> str | None:

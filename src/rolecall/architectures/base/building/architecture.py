@@ -194,8 +194,10 @@ class Build:
         self.adopt_own_defaults()
         for name, value in self.given.items():
             _check_keyword(self.name, name, architecture.keywords[name], value)
-            if name in _READERS and is_packaged(architecture.keywords[name].owner):
-                self.given[name] = _READERS[name](value)
+        for values in (self.given, self.defaults):
+            for name in _READERS:
+                if name in values and is_packaged(architecture.keywords[name].owner):
+                    values[name] = _READERS[name](values[name])
         others = {name: value for name, value in given.items() if name not in self.given}
         self.own_options = {kind: self._route_to_own_role(kind, others) for kind in ROLE_KINDS if self.given.get(kind)}
         for name, value in others.items():

@@ -92,6 +92,7 @@ class CommonState(msgspec.Struct, frozen=True):
     params: None = None
     optimizer: OptimizerState = OptimizerState()
     transforms: TransformState = msgspec.field(default_factory=TransformState)
+    has_stepped: bool = False
 
 
 class CommonStepping(rc.Extension, RejoiningReplica):
@@ -106,7 +107,7 @@ class CommonStepping(rc.Extension, RejoiningReplica):
 
     async def finish_round(self, params: Tensors) -> None:
         is_needed = self.outer_optimizer is not None or has_transforms(self, "on_result")
-        if is_needed and self.next_common_state is None and self.state.round == 0 and params is not self.params:
+        if is_needed and not (self.next_common_state or self.common_state).has_stepped and params is not self.params:
             problem = "an override bypasses `optimizer=` and the transforms `on_result`"
             raise ConfigError(self.id, problem, hint="Call the overridden method with super(), or remove them")
         self.common_state, self.next_common_state = self.next_common_state or self.common_state, None
@@ -145,9 +146,11 @@ async def apply_outer_optimizer(role: Replica, start: Tensors, result: Tensors) 
         state, transforms = role.common_state.optimizer, TransformState()
         if role.outer_optimizer is not None:
             result, state = await merging(role, start, step_trained, role.outer_optimizer, start, result, state)
+        else:
+            state = OptimizerState()
         if isinstance(role, Transforming):
             _copy_result_state(role.transform_state, transforms)
-        role.next_common_state = CommonState(None, state, transforms)
+        role.next_common_state = CommonState(None, state, transforms, has_stepped=True)
     return result
 
 

@@ -28,6 +28,8 @@ from rolecall.learn.merging import (
     adapt_rule,
     count_needed_updates,
     count_tolerated,
+    drop_owned,
+    step_trained,
     update_fault,
 )
 from rolecall.learn.metrics import mean_metrics
@@ -116,7 +118,7 @@ class UpdateAggregator(_Combiner):
         merged = await self.compute(rule, list(updates.values()), cost=0)
         samples = sum(update.samples for update in updates.values())
         merged = await transform_change(self, "on_result", merged, params, round=self._round, samples=samples)
-        state = self.state.optimizer
+        state = drop_owned(self.state.optimizer)
         if self.optimizer is not None:
             merged, state = await self.compute(self._optimize, self.optimizer, params, merged, cost=0)
         if not await merging(self, merged, merged.isfinite):  # a coordinator of the user's may not have validated them
@@ -128,9 +130,7 @@ class UpdateAggregator(_Combiner):
         self, optimizer: learn.ServerOptimizer, params: Tensors, mean: Tensors
     ) -> tuple[Tensors, learn.OptimizerState]:
         mean = mean.of_spec(params.spec, f"{self.id}: the merged model")
-        trained = params.only("trained"), mean.only("trained")  # also for an optimizer that does not look at parts
-        moved, state = optimizer.step(*trained, self.state.optimizer)
-        return mean.replace(moved), state
+        return step_trained(optimizer, params, mean, self.state.optimizer)
 
     def _streamed_rule(self) -> learn.WeightedMean | None:
         """Return the rule if updates may be averaged one at a time before they are merged, else None."""

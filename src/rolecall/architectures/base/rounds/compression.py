@@ -32,6 +32,7 @@ from rolecall.core.channels import Unbound
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
+from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, decode_update, make_codec
 from rolecall.learn.model import NO_TENSORS
@@ -77,7 +78,7 @@ class DownlinkState(msgspec.Struct):
 class CompressingClient(Worker, ReleasingClient, CodecRole):
     """Extends a worker: decodes the model that it receives, and encodes the change or gradient that it returns."""
 
-    uplink = rc.State(UplinkState)
+    uplink = OptionalState(UplinkState)
     _decoded_calls = 0
 
     @rc.task
@@ -127,7 +128,7 @@ class CompressingServer(Tolerant, CodecRole):
     """
 
     compressing_clients: rc.Group[CompressingClient] = rc.many("trainers")
-    downlink = rc.State(DownlinkState)
+    downlink = OptionalState(DownlinkState)
     _published: Tensors | None = None
     _encoded_model: EncodedModel | None = None
 

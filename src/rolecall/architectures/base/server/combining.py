@@ -18,7 +18,7 @@ from rolecall.core.errors import ConfigError, QuorumMissed
 from rolecall.core.options import added_later, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
-from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated, step_trained
+from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated, drop_owned, step_trained
 from rolecall.learn.transforms import Stage
 
 _SHUFFLED: Final = 1_000
@@ -98,5 +98,7 @@ class MergingServer(SamplingServer):
         )
         if self.server_optimizer is not None:
             combined, state = await merging(self, params, step_trained, self.server_optimizer, params, combined, state)
+        else:
+            state = drop_owned(state)
         self.set_model(combined)
         return state

@@ -1,0 +1,133 @@
+"""A run that resumes with other trained layers, another server optimizer or other states."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import rolecall as rc
+from rolecall.architectures import allreduce, fedavg, fedbuff, gossip, hfl, prsgd, scaffold
+from rolecall.errors import ConfigError, RolecallError
+from rolecall.learn import OptimizerState, TorchModel
+
+X = torch.linspace(-1, 1, 16).reshape(8, 2)
+SITES = [TensorDataset(X, slope * X + 1) for slope in (3.0, -1.0, 1.0, 0.5)]
+
+
+def make_model(weights=None, **options):
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(2, 3), nn.Tanh(), nn.Linear(3, 2))
+    if weights is not None:
+        net.load_state_dict(weights.torch())
+    return TorchModel(net, loss="mse", **options)
+
+
+def train(builder, directory, rounds, model=None, **options):
+    app = builder.app(model or make_model(), SITES, rounds=rounds, seed=1, **options)
+    return rc.run_sync(app, engine="sim", checkpoints=directory, resume="last")
+
+
+@pytest.mark.parametrize(
+    ("builder", "local"), [(allreduce, ()), (prsgd, ()), (gossip, ()), (fedavg, ()), (fedavg, "0.*"), (prsgd, "0.*")]
+)
+def test_freezing_a_trained_layer_is_refused_instead_of_resetting_it(builder, local, tmp_path):
+    train(builder, tmp_path, 2, make_model(local=local))
+    saved = (tmp_path / "model.safetensors").read_bytes()
+    with pytest.raises(ConfigError, match=r"'0.weight' was trained and is now frozen"):
+        train(builder, tmp_path, 3, make_model(exchange="2.*"))
+    assert (tmp_path / "model.safetensors").read_bytes() == saved
+
+
+def test_a_layer_may_be_frozen_with_its_trained_values(tmp_path):
+    before = train(prsgd, tmp_path, 2).final
+    after = train(prsgd, tmp_path, 3, make_model(before, exchange="2.*")).final
+    assert (after["0.weight"] == before["0.weight"]).all() and (after["2.weight"] != before["2.weight"]).any()
+
+
+def test_other_personal_layers_are_named_before_the_updates_fail(tmp_path, caplog):
+    train(fedavg, tmp_path, 1)
+    with pytest.raises(RolecallError):
+        train(fedavg, tmp_path, 2, make_model(local="2.*"))
+    assert "exchanges other layers than before, such as '2.bias'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("builder", "options"), [(fedavg, {}), (prsgd, {}), (fedbuff, {"buffer_size": 4})], ids=["rounds", "group", "async"]
+)
+def test_another_server_optimizer_starts_without_momentum(builder, options, tmp_path):
+    def run(name, *optimizers):  # the first step of FedAvgM is that of no optimizer
+        runs = [train(builder, tmp_path / name, n, optimizer=each, **options) for n, each in enumerate(optimizers, 1)]
+        return runs[-1].final
+
+    assert run("a", "fedavgm", "fedadam").allclose(run("b", None, "fedadam"), atol=1e-5)
+    assert run("c", "fedavgm", None, "fedavgm").allclose(run("d", None, None, None), atol=1e-5)
+    assert not run("e", "fedavgm", "fedavgm(beta=0.5)").allclose(run("f", None, None), atol=1e-5)
+
+
+def test_a_subclass_of_the_optimizer_state_keeps_its_positions():
+    class Longer(OptimizerState, frozen=True):
+        scale: float = 1.0
+
+    assert Longer(1, None, None, 0.5).scale == 0.5
+
+
+@pytest.mark.parametrize("builder", [fedavg, scaffold, hfl])
+def test_codecs_can_be_added_and_removed(builder, tmp_path):
+    def run(name, off):
+        on = {"upload": "ef(topk(0.5))", "download": "half" if builder is hfl else "topk(0.5)"}
+        return [
+            train(builder, tmp_path / name, 2 * n, **each).final.digest() for n, each in enumerate([off, on, off], 1)
+        ]
+
+    assert run("a", {}) == run("b", {"upload": "none", "download": "none"})
+
+
+class Bypassing(prsgd.RestartedWorker):
+    async def mix(self, params, round):
+        return await self.average_or_catch_up(params, round)
+
+
+def test_an_override_cannot_bypass_an_optimizer_that_is_added(tmp_path):
+    train(prsgd, tmp_path, 1, trainer=Bypassing)
+    with pytest.raises(RolecallError, match="an override bypasses `optimizer=`"):
+        train(prsgd, tmp_path, 2, trainer=Bypassing, optimizer="fedadam")
+
+
+class Count(msgspec.Struct):
+    count: int = 0
+
+
+class Counting(fedavg.Trainer):
+    counter = rc.State(Count)
+    common_state = rc.State(Count)  # the name of a state that other roles may add
+
+
+def test_a_users_state_is_never_dropped_silently(tmp_path, caplog):
+    train(fedavg, tmp_path, 1, trainer=Counting)
+    train(fedavg, tmp_path, 2, trainer=Counting, objective="proximal_term")
+    with pytest.raises(ConfigError, match="has the fields training, counter"):
+        train(fedavg, tmp_path, 3)
+    train(fedavg, tmp_path, 3, objective="proximal_term")
+    assert "no longer has the state counter" in caplog.text
+
+
+class Nested(msgspec.Struct):
+    state: int = 0
+    transform_state: int = 0
+
+
+class Single(rc.Role):
+    state = rc.State(Nested)
+
+    async def main(self):
+        await self.safe_point()
+        self.state.transform_state += 1
+
+
+def test_fields_of_a_single_state_are_not_taken_for_states(tmp_path):
+    app = rc.App(name="single", nodes={"a": rc.NodeSpec()}, roles={"a": {"role": rc.RoleSpec(Single)}})
+    rc.run_sync(app, checkpoints=tmp_path)
+    assert rc.run_sync(app, resume=tmp_path).states["a/role"].transform_state == 2
