@@ -42,7 +42,7 @@ def test_an_old_account_is_continued(kind, name, tmp_path, monkeypatch):
     assert first < resume(kind, source, checkpoints=tmp_path / "new" / "second") < first * 1.2
 
 
-def test_an_old_account_is_converted_once_and_has_every_round(tmp_path):
+def test_an_old_account_is_converted_once_and_has_every_round(tmp_path, caplog):
     old = shutil.copytree(RECORDED / "central", tmp_path / "old")
     resume("central", old, checkpoints=tmp_path / "new" / "first")
     found = resume("central", old / "best-checkpoint.safetensors")
@@ -51,6 +51,7 @@ def test_an_old_account_is_converted_once_and_has_every_round(tmp_path):
     for noise, count in (2, 11), (3, 5):
         accountant.compose(accounting.PoissonSampledDpEvent(0.67, accounting.GaussianDpEvent(noise)), count)
     assert found == pytest.approx(accountant.get_epsilon(1e-5))
+    assert "dropped" not in caplog.text
 
 
 @pytest.mark.parametrize("damaged", ["last-checkpoint.safetensors", "metrics.jsonl"])

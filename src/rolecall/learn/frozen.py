@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -10,8 +11,10 @@ from typing import Any
 import numpy as np
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 
+logger = logging.getLogger(__name__)
 NEW_RUN = "To train or share other layers, load the saved model into the module and start a new run"
 
 
@@ -33,8 +36,11 @@ def find_differences(saved: Mapping[str, int], now: Mapping[str, int]) -> list[s
     return [name for name, crc in saved.items() if now.get(name, crc) != crc]
 
 
-def require_still_trained(model: Any, saved: Tensors, role: str) -> None:
-    """Raise `ConfigError` if a model has frozen an entry that is trained in `saved`, and would thereby reset it."""
+def require_still_trained(model: Any, saved: Tensors, role: str, role_class: type) -> None:
+    """Raise `ConfigError` if a model has frozen an entry that is trained in `saved`, and would thereby reset it.
+
+    A user's role only gets a warning, since it may replace that model.
+    """
     if not hasattr(model, "whole"):
         return
     sent = model.parameters()
@@ -43,7 +49,9 @@ def require_still_trained(model: Any, saved: Tensors, role: str) -> None:
         frozen = [entry.name for entry in whole.spec if entry.part == "frozen" and entry.name in names]
         if reset := find_differences(compute_checksums(saved, frozen), compute_checksums(whole, frozen)):
             problem = f"{role}: {reset[0]!r} was trained and is now frozen with other values, which would replace it"
-            raise ConfigError("resume", problem, hint=NEW_RUN)
+            if all(is_packaged(base) or base.__module__ in ("abc", "typing") for base in role_class.__mro__):
+                raise ConfigError("resume", problem, hint=NEW_RUN)
+            logger.warning("resume: %s unless the role sets another model. %s.", problem, NEW_RUN)
 
 
 @dataclass(eq=False)

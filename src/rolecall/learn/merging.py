@@ -374,13 +374,7 @@ def _require_three(rule: str, updates: Sequence[Update]) -> None:
 # ---------------------------------------------------------------------------------------------------- server optimizers
 
 
-class _Owned(msgspec.Struct, frozen=True, kw_only=True):
-    """Names the class whose state this is; keyword-only, so that the fields of subclasses keep their positions."""
-
-    _owner: str = ""
-
-
-class OptimizerState(_Owned, frozen=True):
+class OptimizerState(msgspec.Struct, frozen=True):
     """The state of a server optimizer: the steps taken, the momentum and the second moment."""
 
     steps: int = 0
@@ -397,24 +391,11 @@ class ServerOptimizer(Protocol):
         ...
 
 
-def drop_owned(state: OptimizerState) -> OptimizerState:
-    """Return the state after a round without a server optimizer; one that a user's role has stored is kept."""
-    return OptimizerState() if getattr(state, "_owner", "") else state
-
-
 def step_trained(
     optimizer: ServerOptimizer, params: Tensors, mean: Tensors, state: OptimizerState
 ) -> tuple[Tensors, OptimizerState]:
-    """Step only the trained tensors; a user's optimizer could otherwise make a running variance negative.
-
-    The state of another optimizer, from before a resume, is dropped: its moments have another scale.
-    """
-    owner = type(optimizer).__name__
-    if getattr(state, "_owner", "") not in ("", owner):
-        state = OptimizerState()
+    """Step only the trained tensors; a user's optimizer could otherwise make a running variance negative."""
     moved, state = optimizer.step(params.only("trained"), mean.only("trained"), state)
-    if hasattr(state, "_owner"):  # a user's optimizer without state may return None
-        state = structs.replace(state, _owner=owner)
     return mean.replace(moved), state
 
 

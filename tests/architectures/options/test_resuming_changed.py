@@ -9,9 +9,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import allreduce, fedavg, fedbuff, gossip, hfl, prsgd, scaffold
+from rolecall.architectures import allreduce, dpsgd, fedavg, fedbuff, gossip, hfl, prsgd, scaffold
 from rolecall.errors import ConfigError, RolecallError
-from rolecall.learn import OptimizerState, TorchModel
+from rolecall.learn import FedAvgM, TorchModel
 
 X = torch.linspace(-1, 1, 16).reshape(8, 2)
 SITES = [TensorDataset(X, slope * X + 1) for slope in (3.0, -1.0, 1.0, 0.5)]
@@ -65,13 +65,6 @@ def test_another_server_optimizer_starts_without_momentum(builder, options, tmp_
     assert run("a", "fedavgm", "fedadam").allclose(run("b", None, "fedadam"), atol=1e-5)
     assert run("c", "fedavgm", None, "fedavgm").allclose(run("d", None, None, None), atol=1e-5)
     assert not run("e", "fedavgm", "fedavgm(beta=0.5)").allclose(run("f", None, None), atol=1e-5)
-
-
-def test_a_subclass_of_the_optimizer_state_keeps_its_positions():
-    class Longer(OptimizerState, frozen=True):
-        scale: float = 1.0
-
-    assert Longer(1, None, None, 0.5).scale == 0.5
 
 
 @pytest.mark.parametrize("builder", [fedavg, scaffold, hfl])
@@ -131,3 +124,52 @@ def test_fields_of_a_single_state_are_not_taken_for_states(tmp_path):
     app = rc.App(name="single", nodes={"a": rc.NodeSpec()}, roles={"a": {"role": rc.RoleSpec(Single)}})
     rc.run_sync(app, checkpoints=tmp_path)
     assert rc.run_sync(app, resume=tmp_path).states["a/role"].transform_state == 2
+
+
+class OwnMomentum(FedAvgM):
+    pass
+
+
+@pytest.mark.integration
+def test_a_users_optimizer_keeps_its_momentum_on_another_engine(tmp_path):
+    train(fedavg, tmp_path, 1, optimizer=OwnMomentum())
+    app = fedavg.app(make_model(), SITES, rounds=2, seed=1, optimizer=OwnMomentum())
+    assert rc.run_sync(app, engine="processes", resume=tmp_path).final.digest() == rc.run_sync(app).final.digest()
+
+
+class Alternating(fedavg.Aggregator):
+    async def merged(self, updates, params):
+        self.optimizer = None if self.optimizer else FedAvgM()
+        return await super().merged(updates, params)
+
+
+def test_a_role_that_switches_its_optimizer_keeps_the_state(tmp_path):
+    assert train(fedavg, tmp_path, 5, aggregator=Alternating).states["server/aggregator"].optimizer.steps == 3
+
+
+class Unfreezing(prsgd.RestartedWorker):
+    async def setup(self):
+        self.model = make_model()
+        await super().setup()
+
+
+def test_a_role_that_replaces_its_model_resumes(tmp_path):
+    def run(name, rounds):
+        return train(prsgd, tmp_path / name, rounds, make_model(exchange="2.*"), trainer=Unfreezing).final.digest()
+
+    assert run("a", 1) != run("a", 2) == run("b", 2)
+
+
+@pytest.mark.parametrize("between", ["none", "half"])
+def test_a_download_codec_that_returns_starts_from_the_present_model(between, tmp_path):
+    def run(name, *codecs):  # the first download of topk is the whole model
+        runs = [train(fedavg, tmp_path / name, n, upload="half", download=each) for n, each in enumerate(codecs, 1)]
+        return runs[-1].final.digest()
+
+    assert run("a", "topk(0.1)", between, "topk(0.1)") == run("b", "none", between, "none")
+
+
+def test_peers_that_resume_without_their_secure_sum_are_warned(tmp_path, caplog):
+    train(dpsgd, tmp_path, 1, secure="secagg")
+    train(dpsgd, tmp_path, 2)
+    assert "secure was 'secagg()' and is now None" in caplog.text

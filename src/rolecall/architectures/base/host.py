@@ -10,9 +10,11 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 import rolecall as rc
 from rolecall.core.context import Priority, prioritized
 from rolecall.core.privacy_account import PrivacyRelease, Spending
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn import seed_for
+from rolecall.learn import OptimizerState, seed_for
+from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.waits import OpenWait, explain_condition
 
 SMALL_BYTES: Final = 4 << 20
@@ -47,6 +49,21 @@ def warn_of_lost_state(role: rc.Role, has_state: object) -> None:
         node.reset_roles = tuple(other for other in node.reset_roles if other != role.id)
         lost = "context.state, personal model or layers, or kept optimizer"
         role.logger.warning('%s has restarted without its %s. Restore them with on_failure="rerun".', role.id, lost)
+
+
+def resume_optimizer(role: rc.Role, kept: Any, state: OptimizerState) -> OptimizerState:
+    """Return `state`, or an empty one if the run has resumed with another optimizer than `kept.optimizer_class`.
+
+    The configured element counts, since a role that switches optimizers by itself means them to share the state.
+    """
+    if (name := vars(role).get("_optimizer_class")) is None:
+        sources = map(_get_host(role).hosting.elements.get, ("server_optimizer", "outer_optimizer", "optimizer"))
+        source = next((each for each in sources if each), None)
+        # A user's class or factory is named and not called, since it may block the event loop.
+        found = source and (built(source, 0) if is_packaged(source.make) else source.make)
+        name = vars(role)["_optimizer_class"] = getattr(found, "__name__", type(found).__name__)
+    before, kept.optimizer_class = kept.optimizer_class, name
+    return state if before in ("", name) else OptimizerState()
 
 
 def derive_data_seed(role: rc.Role) -> int:

@@ -145,8 +145,8 @@ class PrivateAgent(SiteAgent):
     async def _check_layers(self, role: RoleId, state: object) -> None:
         saved = personal(params_of(state) or NO_TENSORS, memory_of(state))
         try:
-            model = vars(self._instance(role).role).get("model")
-            await anyio.to_thread.run_sync(require_still_trained, model, saved, role)
+            made = self._instance(role).role
+            await anyio.to_thread.run_sync(require_still_trained, vars(made).get("model"), saved, role, type(made))
         except ConfigError as error:  # it names a layer
             raise disclose(error) from None
 

@@ -53,7 +53,7 @@ def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], 
         problem = f"the saved state of {role} has the fields {', '.join(before)}, and its class has {', '.join(now)}"
         hint = "Use the same class, extensions and options as in that run, or start again without resume"
         raise cause or ConfigError("resume", problem, hint=hint)
-    if unused:
+    if unused := [name for name in unused if name != "ledger"]:  # `old_ledgers` migrates that one
         logger.warning("resume: %s no longer has the state %s, which is dropped", role, ", ".join(unused))
 
 

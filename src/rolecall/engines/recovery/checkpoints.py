@@ -424,7 +424,7 @@ def _require_same_models(checkpoint: Checkpoint, deployed: Deployment) -> None:
                 asked.add((made, kept))
                 model = built(hosting.elements["model"], 0, checkpoint.preprocessing)
                 if any(getattr(part, kept, None) is found and _is_packaged_state(part) for part in parts):
-                    _check_layers(model, hosting.id, found, is_memory=kept == "memory")
+                    _check_layers(model, hosting.id, made, found, is_memory=kept == "memory")
                 problem = _other_shape(model, found) if kept == "params" else _other_optimizer(model, found)
                 if problem is not None:
                     hint = "Use the model and the optimizer of that run, or start again without resume"
@@ -436,12 +436,12 @@ def _is_packaged_state(state: object) -> bool:
     return any(base.__module__.startswith("rolecall.architectures.") for base in type(state).__mro__)
 
 
-def _check_layers(model: Any, role: RoleId, saved: Tensors, *, is_memory: bool) -> None:
+def _check_layers(model: Any, role: RoleId, role_class: type[Role], saved: Tensors, *, is_memory: bool) -> None:
     """Refuse a model that has frozen a trained layer, and warn of one that exchanges other layers."""
     from rolecall.learn.frozen import NEW_RUN, require_still_trained  # numpy is slow to import
     from rolecall.learn.model import NO_TENSORS, personal
 
-    require_still_trained(model, personal(NO_TENSORS, saved) if is_memory else saved, role)
+    require_still_trained(model, personal(NO_TENSORS, saved) if is_memory else saved, role, role_class)
     if not is_memory and hasattr(model, "whole") and (names := saved.keys() ^ model.parameters().keys()):
         text = "resume: the model of %s exchanges other layers than before, such as %r, so its updates may fail. %s."
         logger.warning(text, role, min(names), NEW_RUN)
@@ -513,6 +513,7 @@ def _describe_settings(app: App) -> dict[str, str]:
 
 def _warn_of_other_parameters(before: dict[str, str], now: dict[str, str]) -> None:
     """Name the parameters that differ from those of the checkpoint; raising `rounds` is what resuming is for."""
+    now = {"secure": repr(None)} | now  # peers have no ledger, which would refuse its omission
     changed = [name for name, value in now.items() if name != "rounds" and before.get(name, value) != value]
     if changed:
         changes = "; ".join(f"{name} was {before[name]} and is now {now[name]}" for name in changed[:10])

@@ -13,7 +13,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, resume_optimizer
 from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.peers.replicas import PeerState, Replica
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
@@ -86,13 +86,14 @@ async def run_with_background(work: _Routine, background: _Routine) -> None:
         raise errors.exceptions[0] from errors.exceptions[0].__cause__
 
 
-class CommonState(msgspec.Struct, frozen=True):
+class CommonState(msgspec.Struct):
     """The state of the outer optimizer and of the transforms `on_result`; `params` says that it is no model."""
 
     params: None = None
     optimizer: OptimizerState = OptimizerState()
     transforms: TransformState = msgspec.field(default_factory=TransformState)
     has_stepped: bool = False
+    optimizer_class: str = ""
 
 
 class CommonStepping(rc.Extension, RejoiningReplica):
@@ -143,14 +144,13 @@ async def transform_mean(role: Replica, mean: Tensors, start: Tensors | None = N
 async def apply_outer_optimizer(role: Replica, start: Tensors, result: Tensors) -> Tensors:
     """Return the next model, given the common model before a round and the round's result."""
     if isinstance(role, CommonStepping):
-        state, transforms = role.common_state.optimizer, TransformState()
+        following = structs.replace(role.common_state, transforms=TransformState(), has_stepped=True)
+        state = resume_optimizer(role, following, following.optimizer)
         if role.outer_optimizer is not None:
             result, state = await merging(role, start, step_trained, role.outer_optimizer, start, result, state)
-        else:
-            state = OptimizerState()
         if isinstance(role, Transforming):
-            _copy_result_state(role.transform_state, transforms)
-        role.next_common_state = CommonState(None, state, transforms, has_stepped=True)
+            _copy_result_state(role.transform_state, following.transforms)
+        role.next_common_state = structs.replace(following, optimizer=state)
     return result
 
 

@@ -13,7 +13,7 @@ from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
-from rolecall.architectures.base.host import merging, warn_once
+from rolecall.architectures.base.host import merging, resume_optimizer, warn_once
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS
 from rolecall.architectures.base.training.trainers import Learner
@@ -28,7 +28,6 @@ from rolecall.learn.merging import (
     adapt_rule,
     count_needed_updates,
     count_tolerated,
-    drop_owned,
     step_trained,
     update_fault,
 )
@@ -41,6 +40,7 @@ class MergingState(msgspec.Struct):
 
     optimizer: learn.OptimizerState = learn.OptimizerState()
     expected: int = 0
+    optimizer_class: str = ""
 
 
 class _WatchedElement(Element):
@@ -118,7 +118,7 @@ class UpdateAggregator(_Combiner):
         merged = await self.compute(rule, list(updates.values()), cost=0)
         samples = sum(update.samples for update in updates.values())
         merged = await transform_change(self, "on_result", merged, params, round=self._round, samples=samples)
-        state = drop_owned(self.state.optimizer)
+        state = self.state.optimizer = resume_optimizer(self, self.state, self.state.optimizer)
         if self.optimizer is not None:
             merged, state = await self.compute(self._optimize, self.optimizer, params, merged, cost=0)
         if not await merging(self, merged, merged.isfinite):  # a coordinator of the user's may not have validated them

@@ -134,6 +134,8 @@ class CompressingServer(Tolerant, CodecRole):
 
     async def prepare_download(self, params: Tensors, round: int) -> Tensors:
         codec = self.download_codec
+        if codec is None or encodes_models(codec):
+            self.downlink = DownlinkState()  # a model that was published before a resume is outdated from now on
         if codec is not None and encodes_models(codec):
             self._encoded_model = await self._encode_download(params, round)
         elif codec is not None:

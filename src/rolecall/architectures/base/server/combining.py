@@ -10,7 +10,7 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.host import merging, warn_once
+from rolecall.architectures.base.host import merging, resume_optimizer, warn_once
 from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.transforming import transform_change
@@ -18,7 +18,7 @@ from rolecall.core.errors import ConfigError, QuorumMissed
 from rolecall.core.options import added_later, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
-from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated, drop_owned, step_trained
+from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated, step_trained
 from rolecall.learn.transforms import Stage
 
 _SHUFFLED: Final = 1_000
@@ -96,9 +96,8 @@ class MergingServer(SamplingServer):
         combined = await transform_change(
             self, "on_result", combined, params, round=round, samples=samples, step=self.version
         )
+        state = resume_optimizer(self, self.progress, state)
         if self.server_optimizer is not None:
             combined, state = await merging(self, params, step_trained, self.server_optimizer, params, combined, state)
-        else:
-            state = drop_owned(state)
         self.set_model(combined)
         return state

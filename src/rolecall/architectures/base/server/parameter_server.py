@@ -53,6 +53,7 @@ class ServerProgress(msgspec.Struct):
     excluded: dict[rc.RoleId, Exclusion] = {}
     optimizer: OptimizerState = OptimizerState()
     params: None = None
+    optimizer_class: str = ""
 
 
 class _Arrival(NamedTuple):
