@@ -30,7 +30,7 @@ def read_rule(given: Any) -> Any:
     rule = _build(given, "rule", _RULES, merging.Rule) if isinstance(given, str) else given
     if rule is not None and not callable(rule):
         raise ConfigError("rule", f"found {type(rule).__name__}", hint="Give one aggregation rule, such as Median()")
-    return _require_instance("rule", rule)
+    return require_instance("rule", rule)
 
 
 def read_server_optimizer(given: Any) -> Any:
@@ -41,7 +41,7 @@ def read_server_optimizer(given: Any) -> Any:
         shown = given.__name__ if isinstance(given, type) else repr(given)
         hint = "Set the clients' optimizer on their model: TorchModel(Net, optimizer='adamw')"
         raise ConfigError("optimizer", f"{shown} is not a server optimizer such as FedAdam()", hint=hint)
-    return _require_instance("optimizer", given)
+    return require_instance("optimizer", given)
 
 
 def read_objectives(given: object) -> list[Objective]:
@@ -53,7 +53,7 @@ def read_transforms(given: object) -> tuple[Transform, ...]:
     """Return a tuple of transforms, given None, one or several; raise `ConfigError` for anything else."""
     items = _build_each(given or None, "transforms", {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale})
     for each in items:
-        if not isinstance(_require_instance("transforms", each), Transform):
+        if not isinstance(require_instance("transforms", each), Transform):
             hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
             raise ConfigError("transforms", f"found {each!r}", hint=hint)
     return tuple(items)
@@ -69,7 +69,8 @@ def _build(text: str, kind: str, classes: Makers, protocol: type) -> Any:
     return build(text, kind, {**classes, **as_in_python, "none": lambda: None}, {}, protocol)
 
 
-def _require_instance(name: str, value: Any) -> Any:
+def require_instance(name: str, value: Any) -> Any:
+    """Return what a builder was given as `name`; raise `ConfigError` for a class in the place of an object of it."""
     if isinstance(value, type):
         raise ConfigError(name, f"{value.__name__} is a class", hint=f"Pass an instance: {value.__name__}()")
     return value

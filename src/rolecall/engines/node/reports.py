@@ -174,8 +174,12 @@ class TypedValue(msgspec.Struct, frozen=True):
             raise disclose(ConfigError(where, problem, hint=hint))
         if not self.head and not self.is_head_apart:
             return self.local
-        segments = [array.data for array in self.arrays]
-        return decode(segments if self.is_head_apart else [self.head, *segments], hint, limits=ANY_SIZE, where=where)
+        return decode(self.list_segments(), hint, limits=ANY_SIZE, where=where)
+
+    def list_segments(self) -> list[bytes | memoryview]:
+        """Return the encoded value, beginning with its head."""
+        head = [] if self.is_head_apart else [self.head]
+        return [*head, *(array.data for array in self.arrays)]
 
 
 def list_keys(snapshots: Iterable[TypedValue | None]) -> set[str]:

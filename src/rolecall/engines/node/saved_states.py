@@ -60,7 +60,7 @@ def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], 
 def _list_fields(saved: TypedValue) -> tuple[str, ...]:
     """Return the fields of the state in a snapshot, if it names any."""
     try:
-        head = saved.arrays[0].data if saved.is_head_apart else saved.head
+        head = saved.list_segments()[0]
         return tuple(msgspec.msgpack.decode(split(head)[1], type=_SavedFields).state or ())
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, IndexError):  # decoding it reports any damage
         return ()

@@ -17,13 +17,14 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import ROLE_KINDS, Build, extend_role, role_class
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
-from rolecall.architectures.base.families.elements import AnyRole, AnyTest, instance, show
+from rolecall.architectures.base.families.elements import AnyRole, AnyTest, show
 from rolecall.architectures.base.families.seams import Seams, with_seams
 from rolecall.architectures.base.training.testers import ClientTester, Tester, make_test_interval
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import option
 from rolecall.learn import EarlyStopping, Partition
+from rolecall.learn.part_names import require_instance
 
 logger = logging.getLogger(__name__)
 
@@ -143,7 +144,7 @@ def _with_test_every(build: Build, app: rc.App) -> rc.App:
 
 def with_early_stopping(build: Build, role: rc.RoleSpec, stopper: type[rc.Role]) -> rc.RoleSpec:
     """Return the role that runs the rounds with the extension `stopper`, if the builder was given `early_stopping`."""
-    given = instance("early_stopping", build["early_stopping"])
+    given = require_instance("early_stopping", build["early_stopping"])
     if given is None:
         return role
     rule = given if isinstance(given, EarlyStopping) else EarlyStopping(given)

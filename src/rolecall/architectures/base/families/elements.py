@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from inspect import isfunction
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 
 import numpy as np
 from msgspec import structs
@@ -56,9 +56,6 @@ else:
     AnyModel = AnyData = AnyDataset = AnyRole = AnyTest = Any
 
 logger = logging.getLogger(__name__)
-
-
-T = TypeVar("T")
 
 
 def model_element(model: AnyModel, data: object = None) -> rc.ElementSpec:
@@ -276,13 +273,6 @@ def _adapt_batch_size(build: Build, share: rc.ElementSpec) -> None:
     else:
         name = "FULL_BATCH_SIZE" if size is FULL_BATCH_SIZE else "DEFAULT_BATCH_SIZE"
         build.defaults["batch_size"] = {"$import": f"rolecall.learn:{name}"}
-
-
-def instance(name: str, value: T) -> T:
-    """Return what a builder was given as `name`; raise `ConfigError` for a class in the place of an object of it."""
-    if isinstance(value, type):
-        raise ConfigError(name, f"{show(value)} is a class", hint=f"Pass an instance: {value.__name__}()")
-    return value
 
 
 def show(value: object) -> str:

@@ -136,9 +136,9 @@ class CompressingServer(Tolerant, CodecRole):
         codec = self.download_codec
         if codec is None or encodes_models(codec):
             self.downlink = DownlinkState()  # a model that was published before a resume is outdated from now on
-        if codec is not None and encodes_models(codec):
-            self._encoded_model = await self._encode_download(params, round)
-        elif codec is not None:
+            if codec is not None:
+                self._encoded_model = await self._encode_download(params, round)
+        else:
             self.downlink = await merging(self, params, self._advance, codec, params, round)
             params = self.downlink.published or params
         self._published = params
