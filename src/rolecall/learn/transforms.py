@@ -30,8 +30,9 @@ class TransformContext:
         samples: the number of samples behind the change.
         is_gradient: whether the change is a gradient, which points against the direction of the step.
         state: `Tensors` and numbers that the transform keeps for this stage on this role. They are checkpointed.
-            If both a change and the state after it hold NaN or infinite values, the earlier state is kept.
+            If the state and the given or returned change hold NaN or infinite values, the earlier state is kept.
         rng: the transform's own generator for the run's seed, the stage, the client, the round and the receiver.
+            Workers that hold one common model draw the same numbers in `on_result`.
     """
 
     round: int

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import asp, dpsgd, fedavg, fedbuff, ps
+from rolecall.architectures import allreduce, asp, dpsgd, fedavg, fedbuff, gossip, prsgd, ps
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import ClipNorm, FedAvgM, Median, Objective, Scale, SignFlip, TorchModel, Transform, Update
 from tests.architectures.references import serial
@@ -319,3 +319,19 @@ def test_random_numbers_do_not_change_when_another_transform_is_added():
 
     assert len(draw()) == 2 * 2 * 4
     assert draw() == draw(ClipNorm(1e9), ClipNorm(1e9, on="client"))
+
+
+class Noise(Transform):
+    def on_result(self, change, context):
+        DRAWS.append(context.rng.random())
+        return change
+
+
+@pytest.mark.parametrize(
+    ("module", "options", "streams"),
+    [(dpsgd, {"topology": "ring"}, 4), (gossip, {"topology": "ring"}, 4), (prsgd, {}, 1), (allreduce, {}, 1)],
+)
+def test_only_nodes_that_hold_one_model_draw_the_same_numbers_for_a_result(module, options, streams):
+    DRAWS.clear()
+    run(module.app(MODEL, shares(4), rounds=2, seed=SEED, transforms=[Noise()], **options))
+    assert (len(DRAWS), len(set(DRAWS))) == (2 * 4, 2 * streams)

@@ -35,15 +35,14 @@ class Transforming(rc.Extension):
     update_transforms: list[Transform] = rc.element()
     transform_state = OptionalState(TransformState)
 
-    def _apply_transforms(self, stage: Stage, change: Tensors, step: int, **known: Any) -> Tensors:
+    def _apply_transforms(self, stage: Stage, change: Tensors, step: int, is_common: bool, **known: Any) -> Tensors:
         mark_applied(self, stage)
-        kept = self.transform_state
+        kept, draw = self.transform_state, self.common_rng if is_common else self.rng
         # A role that trains several models names that of each client, or of the result (None), to keep them apart.
         model = getattr(self, "_transformed_models", {}).get(known["client"], "")
         for label, transform in self._label_transforms(stage).items():
             key, where = f"{label} {model} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
             state: dict[str, Any] = {**kept.tensors.get(key, {}), **kept.numbers.get(key, {})}
-            draw = self.common_rng if stage == "on_result" else self.rng  # the members of a group share one result
             rng = draw(f"transform {label}{model} {stage} {known['client']}", step)
             found: object = getattr(transform, stage)(change, TransformContext(state=state, rng=rng, **known))
             if not isinstance(found, Tensors):
@@ -52,12 +51,21 @@ class Transforming(rc.Extension):
             state = {name: value.item() if isinstance(value, np.generic) else value for name, value in state.items()}
             if odd := [name for name, value in state.items() if not isinstance(value, Tensors | int | float)]:
                 raise CallerError(f"{where}: context.state[{odd[0]!r}] cannot be kept. Store rc.Tensors or a number.")
-            if state and not given.isfinite() and not all(map(_is_finite, state.values())):
+            if state and not (given.isfinite() and change.isfinite()) and not all(map(_is_finite, state.values())):
                 continue  # one bad batch must not spoil all later rounds
             if state or key in kept.tensors:
                 kept.tensors[key] = {name: value for name, value in state.items() if isinstance(value, Tensors)}
                 kept.numbers[key] = {name: value for name, value in state.items() if not isinstance(value, Tensors)}
         return change
+
+    def _report_not_finite(self, stage: Stage, round: int) -> None:
+        """Raise `CallerError` for a result. A single update is excluded by its receiver, which cannot say why."""
+        names = " or ".join(type(each).__name__ for each in self._label_transforms(stage).values())
+        problem = f"`{stage}` of {names} returned NaN or infinite values in round {round}"
+        hint = "If it divides by a norm, note that a change can be zero"
+        if stage == "on_result":
+            raise CallerError(f"{self.id}: {problem}. {hint}.")
+        warn_once(self, stage, "%s, so such an update is excluded. %s.", problem, hint)
 
     def _label_transforms(self, stage: Stage) -> dict[str, Transform]:
         """Return the transforms of a stage, by a label that outlasts the addition of other classes."""
@@ -95,6 +103,7 @@ async def transform_change(
     client: rc.RoleId | None = None,
     is_gradient: bool = False,
     step: int | None = None,
+    is_common: bool = False,
 ) -> Tensors:
     """Return `values` after the role's transforms of a stage; the same object if there are none, or none changes it.
 
@@ -102,6 +111,7 @@ async def transform_change(
         values: a change or a gradient; or, with `start`, a model whose difference from `start` is transformed.
         client: whose values they are; in `on_client`, the role's own.
         step: tells apart the random numbers of several calls in one round.
+        is_common: several roles transform the same values, and must draw the same random numbers.
     """
     if not isinstance(role, Transforming) or not has_transforms(role, stage):
         return values
@@ -112,7 +122,9 @@ async def transform_change(
         origin = None if start is None else start.only("trained")
         whole = values if start is None else values.of_spec(start.spec, f"{role.id}: the model to transform")
         before = whole.only("trained") if origin is None else whole.only("trained") - origin
-        after = role._apply_transforms(stage, before, round if step is None else step, **known)  # pyright: ignore[reportPrivateUsage]
+        after = role._apply_transforms(stage, before, round if step is None else step, is_common, **known)  # pyright: ignore[reportPrivateUsage]
+        if after is not before and not after.isfinite() and before.isfinite():
+            role._report_not_finite(stage, round)  # pyright: ignore[reportPrivateUsage]
         return values if after is before else whole.replace(after if origin is None else origin + after)
 
     return await merging(role, values, apply)

@@ -13,6 +13,7 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica
 from rolecall.architectures.base.peers.matchmaking import Matchmaker
 from rolecall.architectures.base.peers.peer import Peer
+from rolecall.architectures.base.peers.replicas import NotFinite
 from rolecall.architectures.base.training.local import Minimizing
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import split_memory
@@ -68,7 +69,12 @@ class CatchUpPeer(ElasticAllReduce, Peer):
             text = "`on_start` and `on_end` of its objective run at each step. %s"
             self.logger.warning(text, "To run them once in a round, use prsgd without budget_s")
         samples = sum(update.samples for update in self.unreported[first:])
-        return await self.transform_trained(trained, params, round, samples)
+        try:
+            return await self.transform_trained(trained, params, round, samples)
+        except NotFinite as error:
+            self._discard_round(error, round)
+            self.state.memory = memory
+            return params
 
     async def _warn_of_rounding(self, params: Tensors, round: int) -> None:
         """Compare the codec's error with the change of the model, in the first average and then in tested rounds."""

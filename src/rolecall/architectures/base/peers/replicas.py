@@ -217,13 +217,16 @@ class Replica(RoundHooks, Worker):
                 step = extent["steps"].start if "steps" in extent else round
                 trained = await self.transform_trained(trained, params, round, found.update.samples, step)
         except NotFinite as error:
-            if self.left_out == round - 1:
-                raise
-            self.left_out = round
-            self.leave_out({self.id: error}, round + 1)
+            self._discard_round(error, round)
             return params
         self.state.memory = found.memory
         return trained
+
+    def _discard_round(self, error: NotFinite, round: int) -> None:
+        if self.left_out == round - 1:
+            raise error
+        self.left_out = round
+        self.leave_out({self.id: error}, round + 1)
 
     async def transform_trained(
         self, values: Tensors, start: Tensors | None, round: int, samples: int, step: int | None = None

@@ -86,7 +86,7 @@ class SharingRole(Tolerant):
         """Return `merge(received)` for a round (counted from 0), with transforms of the differences from `own`.
 
         `on_server` gets that of each received model, and `on_result` that of the merged one. Peers do not send their
-        numbers of samples, so each counts as one.
+        numbers of samples, so each counts as one. A difference that `on_server` makes NaN or infinite counts as zero.
         """
         self._has_merged = True
         known: dict[str, Any] = {"round": round + 1, "samples": 1, "step": step}
@@ -94,7 +94,9 @@ class SharingRole(Tolerant):
             received = dict(received)
             for who, model in received.items():
                 start = own.select({name: name for name in model})  # a sharing method omits frozen tensors
-                received[who] = await transform_change(self, "on_server", model, start, client=who, **known)
+                found = await transform_change(self, "on_server", model, start, client=who, **known)
+                is_valid = found is model or await self.averageable({who: found}, start, round + 1)
+                received[who] = found if is_valid else start
         merged = await transform_change(self, "on_result", await merging(self, own, merge, received), own, **known)
         if self._next_sharing_state is not None:
             cast(Any, self).state.sharing_state, self._next_sharing_state = self._next_sharing_state, None

@@ -26,7 +26,7 @@ from rolecall.core.groups import Within
 from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Update
-from rolecall.learn.merging import InvalidUpdate
+from rolecall.learn.merging import InvalidUpdate, update_fault
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.transforms import Stage
 
@@ -285,6 +285,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
         worker, result, pulled, is_probe = arrival
         if not isinstance(result, Exception):
             result = await merging(self, self.params, self._validate, worker, result, pulled)
+        if not isinstance(result, Exception) and result.values and not is_probe:
+            result = await self._transform_push(worker, result, pulled)
         clock = self.clocks[worker]
         self.clocks.finish(worker)  # after a failure too, so that a bad batch is not tried again
         self.jobs_done += 1
@@ -295,14 +297,18 @@ class ParameterServer(RoundCoordinator, ServerLink):
         staleness = max(0, self.version - result.version)
         self.log(round=self.state.round + 1, pushed=worker, clock=clock, version=self.version, staleness=staleness)
         self._measured.append((worker, Update(NO_TENSORS, result.samples, result.loss, result.metrics)))
-        if result.values and not is_probe:
-            start = (pulled or self.params) if self.receives == "model" else None
-            known: dict[str, Any] = {"round": self.state.round + 1, "samples": result.samples, "client": worker}
-            values = await transform_change(
-                self, "on_server", result.values, start, is_gradient=self.receives == "gradient", step=clock, **known
-            )
-            result = structs.replace(result, values=values)
         await self.on_update(worker, result, staleness)
+
+    async def _transform_push(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
+        start, is_gradient = (pulled or self.params) if self.receives == "model" else None, self.receives == "gradient"
+        known: dict[str, Any] = {"round": self.state.round + 1, "samples": push.samples, "step": self.clocks[worker]}
+        values = await transform_change(
+            self, "on_server", push.values, start, client=worker, is_gradient=is_gradient, **known
+        )
+        if values is push.values:
+            return push
+        problem = await merging(self, values, update_fault, Update(values, 1), self.params)
+        return structs.replace(push, values=values) if problem is None else InvalidUpdate(worker, problem)
 
     def _validate(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
         try:
