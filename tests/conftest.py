@@ -99,6 +99,13 @@ def _own_settings(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.Temp
 
 
 @pytest.fixture(autouse=True)
+def _same_initial_weights() -> None:
+    """Seed torch, so that a module that a test makes does not depend on the tests before it."""
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.manual_seed(0)
+
+
+@pytest.fixture(autouse=True)
 def _loop_never_blocked(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a coroutine test in which `rolecall` blocks the event loop, unless it is marked `may_block`."""
     if not inspect.iscoroutinefunction(request.function) or request.node.get_closest_marker("may_block"):

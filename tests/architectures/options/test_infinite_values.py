@@ -30,7 +30,9 @@ def test_a_head_that_diverges_under_a_sound_body_is_reported(caplog):
     assert "round 1: 'local.2.weight' is not finite" in caplog.text
 
 
-@pytest.mark.parametrize(("builder", "options"), [(fedavg, {}), (diloco, {}), (fedbuff, {"buffer_size": 2})])
+@pytest.mark.parametrize(
+    ("builder", "options"), [(fedavg, {}), (diloco, {"local_steps": 8}), (fedbuff, {"buffer_size": 2})]
+)
 def test_an_infinite_personal_buffer_is_named_with_a_remedy_that_works(builder, options, caplog):
     def run(**buffer):
         net = make_net()
