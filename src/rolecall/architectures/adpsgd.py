@@ -28,6 +28,7 @@ from rolecall.architectures.base.peers.sharing import (
     Merge,
     SharingRole,
     SharingSettings,
+    check_exchange,
     check_method,
     sharing_elements,
 )
@@ -84,7 +85,8 @@ class ExchangeAggregator(SharingRole, PeerCaller):
 
     async def setup(self) -> None:
         self.changing = anyio.Lock(fast_acquire=True)  # held while a new model is made of the present one
-        check_method(self.exchange_sharing, "sharing", has_transforms(self, "on_server"))
+        check_method(self.exchange_sharing, "sharing")
+        check_exchange(self.exchange_sharing, has_transforms(self, "on_server"))
         if self.exchange_sharing is not None and overrides(self, ExchangeAggregator, ("exchange", "merge")):
             problem = f"{type(self).__name__} overrides `exchange` or `merge`, which a sharing method replaces"
             raise ConfigError("sharing", problem, hint="Keep both, or send whole models")

@@ -37,27 +37,26 @@ from rolecall.architectures.base.peers.sharing import (
     AnySharing,
     SharingPeer,
     SharingSettings,
+    check_exchange,
     check_method,
-    has_on_server,
     make_optional_sharing,
     read_sharing,
-    require_whole_models,
     sharing_elements,
 )
 from rolecall.architectures.base.privacy.building import AnySecure
-from rolecall.architectures.base.privacy.secure_peers import NeighbourSum, check_mixing, holds_plain_model
+from rolecall.architectures.base.privacy.secure_peers import MASKED_MESSAGES, NeighbourSum
+from rolecall.architectures.base.training.releasing import holds_tensors
 from rolecall.architectures.base.transforming import has_transforms
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Rule, Update, WeightedMean
+from rolecall.learn import Rule, Update
 from rolecall.learn.codecs import Encoded
 from rolecall.learn.merging import count_needed_updates
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import SecureSum, SecureSumFailed, make_secure
 from rolecall.learn.privacy.names import to_text
-from rolecall.learn.sharing import Sharing
 
 __all__ = (
     "AdaptThenCombine",
@@ -168,7 +167,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
         await super().finish_round(params)
 
     def check_sharing_method(self) -> None:
-        _check_rule(self.neighbourhood_rule, self.sharing_method)
+        check_exchange(self.sharing_method, False, self.neighbourhood_rule)
         is_static = not isinstance(self.changing_graph, ChangingGraph)
         self.require_sharing(static_graph=is_static, lockstep=True, reliable=self.deadline_s is None)
 
@@ -223,7 +222,7 @@ class SecureMixing(rc.Extension, DPSGDNode):
 
     async def setup(self) -> None:
         if self.secure is not None:
-            check_mixing(self.secure, self.sharing_method, self.neighbourhood_rule, has_transforms(self, "on_server"))
+            check_exchange(self.sharing_method, has_transforms(self, "on_server"), self.neighbourhood_rule, self.secure)
             classes = type(self).__mro__
             _require_kept(classes[: classes.index(SecureMixing)], "provide_model")
             _require_kept(classes[classes.index(SecureMixing) :], *_REPLACED_HOOKS)
@@ -270,7 +269,7 @@ class SecureMixing(rc.Extension, DPSGDNode):
         return described
 
     def _check_sent(self, message: object) -> None:
-        if self.secure is not None and holds_plain_model(message, self.params.size):
+        if self.secure is not None and holds_tensors(message, self.params.size, MASKED_MESSAGES):
             raise _make_leak_error(self.id, "would send tensors that are not masked")
 
 
@@ -283,14 +282,6 @@ def _require_kept(classes: Sequence[type], *hooks: str) -> None:
         if not is_packaged(class_):
             problem = f"{class_.__name__} overrides `{name}`, which secure aggregation replaces"
             raise ConfigError("secure", problem, hint=f"Keep `{name}`, or remove secure=")
-
-
-def _check_rule(rule: Rule | None, method: Sharing | None) -> None:
-    if isinstance(rule, WeightedMean) and rule.weighting != "equal":
-        problem = f"peers send only their models, so a mean cannot have weights by {rule.weighting}"
-        raise ConfigError("rule", problem, hint='Give WeightedMean("equal"), or remove rule=')
-    if rule is not None:
-        require_whole_models(method, "rule", type(rule).__name__)
 
 
 def mixed(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
@@ -357,9 +348,7 @@ def _add_neighbours(
 def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpec]:
     """Return the elements for `sharing`, `rule` and `secure` of a worker that mixes in lockstep."""
     elements = sharing_elements(build, static_graph=is_static, lockstep=True, reliable=build["deadline_s"] is None)
-    method = read_sharing(build["sharing"], build.get("upload"))
     if (rule := build.get("rule")) is not None:
-        _check_rule(rule, method)
         elements["neighbourhood_rule"] = rc.ElementSpec(value=rule)
     if build.get("secure") is not None:
         if (secure := make_secure(build["secure"])) is not None:
@@ -367,7 +356,6 @@ def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpe
                 problem = f"{worker.__name__} lacks `share`, which secure aggregation replaces"
                 raise ConfigError("secure", problem, hint="Derive the trainer from DPSGDNode")
             _require_kept(worker.__mro__, *_REPLACED_HOOKS)
-            check_mixing(secure, method, rule, has_on_server(build))
         given = build.parameters.refer(secure=to_text(secure))["secure"]
         elements["secure"] = rc.ElementSpec(factory=make_secure, options={"given": given})
     return elements
@@ -427,7 +415,7 @@ def mixing_app(
     if topology is not None:
         related, graph, is_static = _add_neighbours(topology, parameters, related)
     guarantees = {"static_graph": is_static, "lockstep": True, "reliable": deadline_s is None}
-    check_method(read_sharing(sharing), parameters.builder, False, **guarantees)
+    check_method(read_sharing(sharing), parameters.builder, **guarantees)
     given = parameters.refer(sharing=sharing)["sharing"]
     method = rc.ElementSpec(factory=make_optional_sharing, options={"given": given})
     elements = {**(elements or {}), **graph, "sharing_method": method}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from rolecall.architectures import fedavg
 from rolecall.core.channels import Channel
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import ArrayDataset, Parametric, PlanStep, Transform, Update
+from rolecall.learn.codecs import Encoded, Lossless
 from rolecall.learn.privacy import CentralDP, LocalDP
 from tests.architectures.small import MODEL, SEED, shares
 
@@ -122,7 +124,24 @@ def test_a_round_that_bypasses_the_mechanism_fails(coordinator, protection):
     run(build(None, coordinator=coordinator, privacy="none"))
 
 
+@dataclass
+class Report:
+    model: rc.Tensors
+
+
 class Talkative(fedavg.Trainer):
+    @rc.service
+    async def in_dataclass(self, params: rc.Tensors, round: int) -> Report:
+        return Report((await self.train(params, round)).params)
+
+    @rc.service
+    async def nested(self, params: rc.Tensors, round: int) -> list[list[list[list[list[rc.Tensors]]]]]:
+        return [[[[[(await self.train(params, round)).params]]]]]
+
+    @rc.service
+    async def encoded(self, params: rc.Tensors, round: int) -> Encoded:
+        return Lossless().encode((await self.train(params, round)).params, None, self.rng("codec"))[0]
+
     @rc.task
     async def train_quietly(self, params: rc.Tensors, round: int) -> Update:
         return await self.fitted(params, PlanStep(1, 4, 0.1), seed=0)
@@ -140,6 +159,9 @@ class Talkative(fedavg.Trainer):
         return 3
 
 
+WRAPPED = ("models", "in_dataclass", "nested", "encoded")
+
+
 class Curious(rc.Role):
     trainers: rc.Group[Talkative] = rc.many()
     model: Parametric = rc.element()
@@ -151,7 +173,7 @@ class Curious(rc.Role):
             async with client.trickle(params, round) as items:
                 return await anext(items)
 
-        calls = {name: getattr(client, name) for name in ("train", "train_quietly", "models", "count")}
+        calls = {name: getattr(client, name) for name in ("train", "train_quietly", "count", *WRAPPED)}
         calls |= {"trickle": read_stream, "train_as": lambda *args: client.train_as(*args, PlanStep(1, 4, 0.1))}
         for name, call in calls.items():
             try:
@@ -166,10 +188,8 @@ def test_a_protected_trainer_has_no_channel_that_returns_a_plain_update(protecti
     app = build(protection, trainer=Talkative)
     curious = {"auditor": rc.RoleSpec(Curious, elements={"model": MODEL})}
     history = run(structs.replace(app, roles={**app.roles, "server": {**app.roles["server"], **curious}}))
-    expected = dict.fromkeys(("train", "train_as", "train_quietly"), update) | {
-        "models": "refused",
-        "trickle": "refused",
-    }
+    expected = dict.fromkeys(("train", "train_as", "train_quietly"), update)
+    expected |= dict.fromkeys(("trickle", *WRAPPED), "refused")
     logged = {name: value for metric in history.metrics for name, value in metric.values.items()}
     assert {name: logged[name] for name in (*expected, "count")} == expected | {"count": 3}
 

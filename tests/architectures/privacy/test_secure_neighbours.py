@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import anyio
 import numpy as np
 import pytest
@@ -147,6 +149,17 @@ class AttachesModel(dpsgd.DPSGDNode):
         await super().send_value({"value": value, "model": self.params.flat}, round, **options)
 
 
+@dataclass
+class Wrapped:
+    model: rc.Tensors
+
+
+class WrapsModel(dpsgd.DPSGDNode):
+    async def one_round(self, params, round):
+        await self.exchange(Wrapped(params), round, to=self.neighbours)
+        return params
+
+
 class SkipsExtension(dpsgd.DPSGDNode):
     async def one_round(self, params, round):
         return (await dpsgd.DPSGDNode.share(self, params, round)).params
@@ -173,6 +186,7 @@ class OwnWeights(rc.Extension, dpsgd.DPSGDNode):
     [
         (SendsValue, "not masked"),
         (AttachesModel, "not masked"),
+        (WrapsModel, "not masked"),
         (SkipsExtension, "not masked"),
         (UsesInbox, "reads the inbox"),
         (OwnShare, "overrides `share`"),

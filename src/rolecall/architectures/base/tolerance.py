@@ -13,7 +13,7 @@ import anyio
 import rolecall as rc
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
-from rolecall.architectures.base.host import explain_silence, merging, record_wait
+from rolecall.architectures.base.host import explain_silence, merging, record_wait, warn_once
 from rolecall.architectures.base.transforming import has_transforms, mark_applied, require_transformed, transform_result
 from rolecall.core.channels import Unbound
 from rolecall.core.deprecation import load_adapter
@@ -23,8 +23,15 @@ from rolecall.core.errors import summary_of, traceback_of
 from rolecall.core.groups import Late, Within
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Gradient, Update, WeightedMean
-from rolecall.learn.merging import InvalidUpdate, split_updates, update_fault
+from rolecall.learn import Gradient, Rule, Update, WeightedMean
+from rolecall.learn.merging import (
+    InvalidUpdate,
+    adapt_rule,
+    count_needed_updates,
+    count_tolerated,
+    split_updates,
+    update_fault,
+)
 from rolecall.learn.metrics import Measured, mean_metrics, metrics_spread, odd_metrics
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import SecureSumFailed
@@ -294,6 +301,21 @@ class Tolerant(rc.Role):
             self._warned |= {(who, kind)}
         if failures:
             load_adapter("services:fail_if_set")(self, failures)
+
+
+def choose_rule(role: rc.Role, rule: Rule, count: int, expected: int) -> Rule:
+    """Return the rule for `count` of `expected` updates; raise `QuorumMissed` if more are missing than it tolerates."""
+    needed, name = count_needed_updates(rule), type(rule).__name__
+    if not 0 < count < expected or expected < needed:
+        return rule
+    hint = "Combine more clients in each round or step"
+    if (adapted := adapt_rule(rule, count, expected)) is None:
+        where = f"{role.id}: {name} does not tolerate {expected - count} failed clients"
+        raise rc.errors.QuorumMissed(where, needed, count, {}, hint=f"{hint}, or set quorum=0 to skip such ones")
+    if (now := count_tolerated(adapted, count)) < (before := count_tolerated(rule, expected)):
+        text = "%s got %d of %d updates, which lowers the faulty ones that it tolerates from %d to %s. %s."
+        warn_once(role, now, text, name, count, expected, before, now or "none", hint)
+    return adapted
 
 
 def without_waiting(group: rc.Group[Member], late: Late = "ignore") -> rc.Group[Member]:

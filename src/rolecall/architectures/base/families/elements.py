@@ -212,6 +212,13 @@ def has_personal_layers(model: AnyModel) -> bool:
     return getattr(model, "has_personal_layers", False) is True
 
 
+def refuse_personal_layers(build: Build, others: str) -> None:
+    """Raise `ConfigError` for personal layers in an architecture of gradients; `others` names some that train them."""
+    if has_personal_layers(build.model):
+        problem = "personal layers would never be trained, since clients only send gradients"
+        raise ConfigError(build.name, problem, hint=f"Use {others}, or remove local=")
+
+
 def prepare_workload(build: Build, *, has_server: bool = True) -> WorkloadElements:
     """Return the workload of a call, and adapt its default batch size to the data.
 

@@ -9,7 +9,7 @@ import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.collectives.gradients import CommonStepping
 from rolecall.architectures.base.collectives.parts import make_dense_codec
-from rolecall.architectures.base.families.elements import has_personal_layers
+from rolecall.architectures.base.families.elements import refuse_personal_layers
 from rolecall.architectures.base.families.peers import PEERS, Related, connect_peers, finish_peers
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
@@ -49,9 +49,8 @@ def connect_groups(
     build: Build, related: Related | None = None, elements: Mapping[str, rc.ElementSpec] | None = None, **arguments: Any
 ) -> rc.App:
     """Like `connect_peers`, with the codec and the outer optimizer; by default all workers are `members`."""
-    if "local_steps" not in build.defaults and build["trainer"] is None and has_personal_layers(build.model):
-        problem = "personal layers would never be trained, since workers only exchange gradients"
-        raise ConfigError(build.name, problem, hint="Use prsgd, or remove local=")
+    if "local_steps" not in build.defaults and build["trainer"] is None:
+        refuse_personal_layers(build, "prsgd")
     elements = {**refer_to_codec(build), **(elements or {})}
     if (optimizer := build.get("optimizer")) is not None:
         elements["outer_optimizer"] = rc.ElementSpec(value=optimizer)

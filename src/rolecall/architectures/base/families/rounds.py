@@ -12,10 +12,10 @@ from rolecall.architectures.base.building.parameters import require_kept_optimiz
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
 from rolecall.architectures.base.families.elements import (
     WorkloadElements,
-    has_personal_layers,
     known_data,
     may_hold_out,
     prepare_workload,
+    refuse_personal_layers,
 )
 from rolecall.architectures.base.privacy.building import Protection, check_parts, with_privacy
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator
@@ -40,7 +40,6 @@ from rolecall.architectures.base.training.testers import (
 )
 from rolecall.architectures.base.training.trainers import GradientTrainer, LocalTester, Trainer
 from rolecall.core.elements import declared_elements
-from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, option
 from rolecall.learn import Rule, ServerOptimizer
 
@@ -93,9 +92,8 @@ def make_trainer(build: Build, workload: WorkloadElements, coordinator: rc.RoleS
     """Return the role of a client, which can test a model if its coordinator asks for that."""
     if build.get("keep_optimizer"):
         require_kept_optimizer(build.model)
-    if issubclass(build.role_class("trainer"), GradientTrainer) and has_personal_layers(build.model):
-        hint = "Use an architecture whose clients train locally, such as fedavg, or remove local="
-        raise ConfigError(build.name, "personal layers would never be trained, since clients send gradients", hint=hint)
+    if issubclass(build.role_class("trainer"), GradientTrainer):
+        refuse_personal_layers(build, "fedavg")
     cannot_test = clients_test(coordinator) and issubclass(build.architecture.roles["trainer"], GradientTrainer)
     return build.role("trainer", workload.of_trainer, [LocalTester] if cannot_test else [], **options)
 

@@ -15,8 +15,8 @@ from rolecall.architectures.base.families.elements import (
     AnyData,
     AnyModel,
     WorkloadElements,
-    has_personal_layers,
     prepare_workload,
+    refuse_personal_layers,
 )
 from rolecall.architectures.base.families.rounds import (
     Aggregation,
@@ -51,10 +51,8 @@ def make_roles(
     build: Build, server_options: Mapping[str, Any] | None = None, worker_options: Mapping[str, Any] | None = None
 ) -> tuple[rc.RoleSpec, rc.RoleSpec, WorkloadElements]:
     """Return the server's role, the workers' role, and the workload of a call."""
-    if build.architecture.fixed.get("pushes") == "gradient" and has_personal_layers(build.model):
-        hint = "Use an architecture whose workers train locally, such as fedavg or fedasync, or remove local="
-        problem = "personal layers would never be trained, since workers only push gradients"
-        raise ConfigError(build.name, problem, hint=hint)
+    if build.architecture.fixed.get("pushes") == "gradient":
+        refuse_personal_layers(build, "fedavg or fedasync")
     if build.get("local_steps") is not None and build.is_changed("epochs"):
         raise ConfigError(build.name, "local_steps= overrides epochs=", hint="Give only one of them")
     workload = prepare_workload(build)

@@ -16,7 +16,8 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
-from rolecall.learn.merging import InvalidUpdate
+from rolecall.learn.merging import InvalidUpdate, WeightedMean
+from rolecall.learn.privacy import SecureSum, make_secure
 from rolecall.learn.sharing import Full, Sharing, SharingState, check_sharing, decode_shared, make_sharing
 
 AnySharing: TypeAlias = Sharing | Codec | str | None
@@ -132,8 +133,8 @@ class SharingPeer(SharingRole, Peer):
 
     def require_sharing(self, *, static_graph: bool, lockstep: bool, reliable: bool) -> None:
         """Raise `ConfigError` if the method needs more guarantees; see `rolecall.learn.sharing.SharingNeeds`."""
-        guarantees = {"static_graph": static_graph, "lockstep": lockstep, "reliable": reliable}
-        check_method(self.sharing_method, "sharing", has_transforms(self, "on_server"), **guarantees)
+        check_method(self.sharing_method, "sharing", static_graph=static_graph, lockstep=lockstep, reliable=reliable)
+        check_exchange(self.sharing_method, has_transforms(self, "on_server"))
 
     async def encode_model(self, params: Tensors, round: int) -> Encoded | None:
         """Encode a model for a round (counted from 0); return None if the full model is sent."""
@@ -187,19 +188,33 @@ class SharingPeer(SharingRole, Peer):
         await super()._start_sharing(params)
 
 
-def check_method(method: Sharing | None, where: str, has_on_server: bool, **guarantees: bool) -> None:
-    """Raise `ConfigError` if a method needs more than these guarantees, or does not suit the transforms."""
+def check_exchange(
+    method: Sharing | None, on_server: bool, rule: object = None, secure: SecureSum | None = None
+) -> None:
+    """Raise `ConfigError` unless a sharing method, transforms `on_server`, a rule and a secure sum combine."""
+    if isinstance(rule, WeightedMean) and rule.weighting != "equal":
+        problem = f"peers send only their models, so a mean cannot have weights by {rule.weighting}"
+        raise ConfigError("rule", problem, hint='Give WeightedMean("equal"), or remove rule=')
+    if rule is not None or on_server:
+        word, who = ("transforms", "`on_server`") if rule is None else ("rule", type(rule).__name__)
+        if method is not None and not isinstance(method, Full):
+            problem = f"{who} needs each neighbour's model, and {type(method).__name__} sends only parts or differences"
+            raise ConfigError(word, problem, hint=f'Share whole models, as "half" does, or remove {word}=')
+        if secure is not None:
+            problem = f"{who} needs each neighbour's model, and gets only their sum"
+            raise ConfigError("secure", problem, hint=f"Remove {word}= or secure=")
+    if secure is not None and secure != type(secure)(bits=secure.bits, step=secure.step):
+        problem = "corrupt, dropouts, neighbours and threshold have no effect between neighbours"
+        raise ConfigError("secure", problem, hint="Give only `bits` and `step`")
+    if secure is not None and make_optional_sharing(method) is not None:
+        problem = "masks cancel only in dense vectors of integers, which a sharing method would not keep"
+        raise ConfigError("secure", problem, hint="Remove sharing=; SecureSum(bits=32) halves the messages")
+
+
+def check_method(method: Sharing | None, where: str, **guarantees: bool) -> None:
+    """Raise `ConfigError` if a method needs more than these guarantees."""
     if method is not None:
         check_sharing(method, where, **dict.fromkeys(("static_graph", "lockstep", "reliable"), False) | guarantees)
-    if has_on_server:
-        require_whole_models(method, "transforms", "`on_server`")
-
-
-def require_whole_models(method: Sharing | None, word: str, who: str) -> None:
-    """Raise `ConfigError` for the keyword `word` if the messages of a method do not decode to models."""
-    if method is not None and not isinstance(method, Full):
-        problem = f"{who} needs each neighbour's model, and {type(method).__name__} sends only parts or differences"
-        raise ConfigError(word, problem, hint=f'Share whole models, as "half" does, or remove {word}=')
 
 
 def make_optional_sharing(given: AnySharing, upload: AnySharing = None) -> Sharing | None:
@@ -224,14 +239,12 @@ def read_sharing(*given: AnySharing) -> Sharing | None:
     return None if any(isinstance(each, str) and "$" in each for each in given) else make_optional_sharing(*given)
 
 
-def has_on_server(build: Build) -> bool:
-    """Return whether a call has a transform of the models that a node receives."""
-    return any("on_server" in each.list_stages() for each in build["transforms"])
-
-
 def sharing_elements(build: Build, **guarantees: bool) -> dict[str, rc.ElementSpec]:
-    """Return the element for `sharing` or `upload`; raise `ConfigError` if the method needs more guarantees."""
-    check_method(read_sharing(build["sharing"], build.get("upload")), build.name, has_on_server(build), **guarantees)
+    """Return the element for `sharing` or `upload`; raise `ConfigError` if the method does not suit the call."""
+    method = read_sharing(build["sharing"], build.get("upload"))
+    check_method(method, build.name, **guarantees)
+    on_server = any("on_server" in each.list_stages() for each in build["transforms"])
+    check_exchange(method, on_server, build.get("rule"), make_secure(build.get("secure")))
     given = build.refer(*(name for name in ("sharing", "upload") if name in build.defaults))
     options = {"given": given.pop("sharing"), **given}
     return {"sharing_method": rc.ElementSpec(factory=make_optional_sharing, options=options)}

@@ -14,7 +14,7 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures.base.building.needs import check_combination, find_needs
 from rolecall.architectures.base.encoding import EncodedResult
-from rolecall.architectures.base.host import merging, record_release
+from rolecall.architectures.base.host import merging, record_release, warn_once
 from rolecall.architectures.base.privacy.secure_sum import SecureReply, SecureSummation, SecureTraining
 from rolecall.architectures.base.privacy.site_rules import find_violation
 from rolecall.architectures.base.privacy.spending import BudgetSpent, PrivacySpender
@@ -195,7 +195,6 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
     """While the mechanism collects a round, the clients that have been asked for their update."""
     _has_named_buffers = False
     _has_recorded_no_privacy = False
-    _given_warnings: frozenset[str] = frozenset()
 
     @rc.task(resumable=True)
     async def run(self) -> None:
@@ -249,20 +248,15 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         """Extend a `ClientTester`: warn when clients are first asked for their scores."""
         testers: rc.Group[LocalTester] = await cast(Any, super()).select_testers()
         if testers and not self.masks_scores and (self.secure or isinstance(self.privacy, LocalDP)):
-            self._warn_first("clients report scores on held-out data without masks or noise (manual: Threat model)")
+            text = "clients report scores on held-out data without masks or noise (manual: Threat model)"
+            warn_once(self, None, text)
         return testers
-
-    def _warn_first(self, text: str, *values: object) -> None:
-        """Log a warning, unless one with this text was logged before."""
-        if text not in self._given_warnings:
-            self._given_warnings |= {text}
-            self.logger.warning(text, *values)
 
     def _check_vote_noise(self, privacy: CentralDP | LocalDP, vote_noise: float) -> None:
         if not privacy.is_bound_stable(vote_noise):
             text = "the noise of %.2g on the fraction of unclipped changes makes the clipping bound wander far from"
             hint = "Lower clip_lr, choose a quantile nearer to 0.5, or select more clients"
-            self._warn_first(f"{text} quantile=%g. {hint}", vote_noise, privacy.quantile)
+            warn_once(self, None, f"{text} quantile=%g. {hint}", vote_noise, privacy.quantile)
 
     def _name_fixed_buffers(self, params: Tensors) -> None:
         if fixed := list_fixed_buffers(params.spec) + list_step_counters(params.spec):
@@ -420,10 +414,10 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         total = await self.sum_securely(chosen, round, params, secure, format)
         if secure.neighbours is not None and (risk := secure.compute_exposure(count)) > _NOTABLE_EXPOSURE:
             text = "with neighbours=%d, the corrupt clients can unmask another with a probability of up to %.2g a round"
-            self._warn_first(f"{text}. Raise `neighbours` or `threshold`, or omit both", secure.neighbours, risk)
+            warn_once(self, None, f"{text}. Raise `neighbours` or `threshold`, or omit both", secure.neighbours, risk)
         if not format.is_resolved(total):
             text = "in round %d, the changes are zero or lost in rounding to the secure sum's step of %.2g"
-            self._warn_first(f"{text}. Lower `step`, or raise `bits`", round, format.fixed_point.step)
+            warn_once(self, None, f"{text}. Lower `step`, or raise `bits`", round, format.fixed_point.step)
         means = {f"train_{name}": mean for name, mean in total.metrics.items()}
         self.log(**means, clients=total.clients, trained=total.trained, round=round)
         return total

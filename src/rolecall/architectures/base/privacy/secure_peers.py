@@ -6,8 +6,8 @@ The neighbours of a node mask their models pairwise, with keys that are new in e
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from collections.abc import Mapping
+from typing import Any, Final
 
 import msgspec
 import numpy as np
@@ -17,14 +17,11 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 import rolecall as rc
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.peer import GraphPeer
-from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn.codecs import Encoded
 from rolecall.learn.privacy import FixedPointOverflow, SecureSum, SecureSumFailed
 from rolecall.learn.privacy.changes import AVERAGED
 from rolecall.learn.privacy.keystream import KEY_BYTES, apply_masks, is_public_key
 from rolecall.learn.privacy.secagg import create_checksum, derive_pair_keys, have_layout
-from rolecall.learn.sharing import Full, Sharing
 
 
 class NeighbourKey(msgspec.Struct, frozen=True):
@@ -45,6 +42,9 @@ class MaskedModel(msgspec.Struct, frozen=True):
     """A weighted and masked model with its checksum; empty if the sender cannot contribute."""
 
     vectors: list[npt.NDArray[Any]] = []
+
+
+MASKED_MESSAGES: Final = (NeighbourKey, MaskingGroup, MaskedModel)
 
 
 class NeighbourSum:
@@ -125,33 +125,3 @@ class NeighbourSum:
         if checksum[0] != len(messages):
             raise SecureSumFailed("the masks of its neighbours did not cancel")
         return like.replace(averaged.like(self.fixed_point.decode(total) / sum(self.weights.values())))
-
-
-def holds_plain_model(value: Any, size: int) -> bool:
-    """Return whether a message has tensors, an array of floats or a list of a model's `size` that is not masked."""
-    if isinstance(value, NeighbourKey | MaskingGroup | MaskedModel):
-        return False
-    if isinstance(value, Tensors | Encoded):
-        return isinstance(value, Encoded) or len(value) > 0
-    if isinstance(value, msgspec.Struct):
-        return any(holds_plain_model(part, size) for part in msgspec.structs.astuple(value))
-    if isinstance(value, dict):
-        return holds_plain_model(list(cast("Mapping[Any, Any]", value).values()), size)
-    if isinstance(value, list | tuple):
-        parts = cast("Sequence[Any]", value)
-        return len(parts) >= size or any(holds_plain_model(part, size) for part in parts)
-    return getattr(value, "ndim", 0) > 0 and "float" in str(value.dtype)
-
-
-def check_mixing(secure: SecureSum, sharing: Sharing | None, rule: object, has_on_server: bool) -> None:
-    """Raise `ConfigError` for settings that only a server can use, and for the parts that a secure sum excludes."""
-    if rule is not None or has_on_server:
-        word, who = ("transforms", "`on_server`") if rule is None else ("rule", type(rule).__name__)
-        problem = f"{who} needs each neighbour's model, and gets only their sum"
-        raise ConfigError("secure", problem, hint=f"Remove {word}= or secure=")
-    if secure != type(secure)(bits=secure.bits, step=secure.step):
-        problem = "corrupt, dropouts, neighbours and threshold have no effect between neighbours"
-        raise ConfigError("secure", problem, hint="Give only `bits` and `step`")
-    if sharing is not None and not (type(sharing) is Full and sharing.codec is None):
-        problem = "masks cancel only in dense vectors of integers, which a sharing method would not keep"
-        raise ConfigError("secure", problem, hint="Remove sharing=; SecureSum(bits=32) halves the messages")

@@ -13,24 +13,16 @@ from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
-from rolecall.architectures.base.host import merging, resume_optimizer, warn_once
+from rolecall.architectures.base.host import merging, resume_optimizer
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, choose_rule
 from rolecall.architectures.base.training.trainers import Learner
 from rolecall.architectures.base.transforming import require_transformed, transform_change, transform_result
 from rolecall.core.annotations import members_of
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.elements import Element
 from rolecall.core.tensors import Tensors
-from rolecall.learn.merging import (
-    InvalidUpdate,
-    Weighting,
-    adapt_rule,
-    count_needed_updates,
-    count_tolerated,
-    step_trained,
-    update_fault,
-)
+from rolecall.learn.merging import InvalidUpdate, Weighting, step_trained, update_fault
 from rolecall.learn.metrics import mean_metrics
 from rolecall.learn.transforms import Stage
 
@@ -80,23 +72,6 @@ class _Combiner(rc.Role):
         """Return what the role needs of the updates, each with the class or the hook that needs it."""
         return find_needs(self)
 
-    def _choose_rule(self, rule: learn.Rule, count: int, expected: int) -> learn.Rule:
-        """Return the rule for `count` updates; raise `QuorumMissed` if more are missing than it tolerates."""
-        needed, name = count_needed_updates(rule), type(rule).__name__
-        if not 0 < count < expected or expected < needed:
-            return rule
-        adapted = adapt_rule(rule, count, expected)
-        if adapted is None:
-            where = f"{self.id}: {name} does not tolerate {expected - count} failed clients"
-            hint = "Select more clients in each round, or set quorum=0 to skip such rounds"
-            raise rc.errors.QuorumMissed(where, needed, count, {}, hint=hint)
-        before, now = count_tolerated(rule, expected), count_tolerated(adapted, count)
-        if now < before:
-            text = "%s got %d of %d updates, which lowers the faulty ones that it tolerates from %d to %s. %s."
-            hint = "Select more clients in each round"
-            warn_once(self, now, text, name, count, expected, before, now or "none", hint)
-        return adapted
-
 
 class UpdateAggregator(_Combiner):
     """Merges updates with an aggregation rule, and applies the server optimizer.
@@ -114,7 +89,7 @@ class UpdateAggregator(_Combiner):
     async def merged(self, updates: Mapping[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Return the next model, given the updates of a round that began with `params`."""
         updates = await load_adapter("services:screen")(self, updates, params)
-        rule = self._choose_rule(self.rule, len(updates), self.state.expected)
+        rule = choose_rule(self, self.rule, len(updates), self.state.expected)
         merged = await self.compute(rule, list(updates.values()), cost=0)
         samples = sum(update.samples for update in updates.values())
         merged = await transform_change(self, "on_result", merged, params, round=self._round, samples=samples)
@@ -319,7 +294,7 @@ class GradientStepper(_Combiner):
         mean = learn.mean_gradient(gradients, equal=equal)
         if self.update_rule is None:
             return mean
-        rule = self._choose_rule(self.update_rule, len(gradients), self.state.expected)
+        rule = choose_rule(self, self.update_rule, len(gradients), self.state.expected)
         merged = rule([learn.Update(each.values.replace(each.buffers), each.samples, each.loss) for each in gradients])
         buffers = merged.select({name: name for name in mean.buffers})
         return msgspec.structs.replace(mean, values=mean.values.replace(merged.only("trained")), buffers=buffers)

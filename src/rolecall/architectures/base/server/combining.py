@@ -13,12 +13,13 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging, resume_optimizer, warn_once
 from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
+from rolecall.architectures.base.tolerance import choose_rule
 from rolecall.architectures.base.transforming import transform_change
 from rolecall.core.errors import ConfigError, QuorumMissed
 from rolecall.core.options import added_later, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
-from rolecall.learn.merging import adapt_rule, count_needed_updates, count_tolerated, step_trained
+from rolecall.learn.merging import count_needed_updates, step_trained
 from rolecall.learn.transforms import Stage
 
 _SHUFFLED: Final = 1_000
@@ -53,16 +54,14 @@ class SamplingServer(ParameterServer):
         Raises:
             QuorumMissed: more updates are missing than the rule tolerates, and the quorum is not 0.
         """
-        name, needed, count = type(rule).__name__, count_needed_updates(rule), len(updates)
+        name = type(rule).__name__
         require_updates(rule, expected, self.id)
-        adapted = adapt_rule(rule, count, expected) if count < expected else rule
-        if adapted is None and self.quorum:
-            where = f"{self.id}: {name} does not tolerate {expected - count} failed clients"
-            raise QuorumMissed(where, needed, count, {}, hint="Add clients, or set quorum=0 to skip such steps")
-        if adapted is None or count_tolerated(adapted, count) < count_tolerated(rule, expected):
-            effect = "such steps are skipped" if adapted is None else "it tolerates fewer faulty ones"
-            warn_once(self, count, "%s got %d of %d updates, so %s.", name, count, expected, effect)
-        if adapted is None:
+        try:
+            adapted = choose_rule(self, rule, len(updates), expected)
+        except QuorumMissed:
+            if self.quorum:
+                raise
+            warn_once(self, None, "%s got %d of %d updates, so such steps are skipped.", name, len(updates), expected)
             return None
         return (await self.compute(adapted, updates)).of_spec(updates[0].params.spec, f"the result of {name}")
 

@@ -5,8 +5,10 @@ So no override of a trainer or of its coordinator can omit the client's transfor
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+import math
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import aclosing
+from dataclasses import fields, is_dataclass
 from typing import Any, Final, cast
 
 import msgspec
@@ -17,10 +19,10 @@ from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
+from rolecall.learn.codecs import Encoded
 
 _RELEASING_CHANNELS: Final = ("work_compressed", "train_securely")
 """The channels that call `_release` themselves, since they encode its result."""
-_DEPTH: Final = 4
 
 
 class ReleasingClient(rc.Role):
@@ -60,20 +62,23 @@ class ReleasingClient(rc.Role):
         return stream if channel.kind == "stream" else call
 
     def _require_no_tensors(self, channel: str, value: object) -> object:
-        if (word := self._name_protection()) is not None and _holds_tensors(value, _DEPTH):
+        if (word := self._name_protection()) is not None and holds_tensors(value):
             problem = f"{self.id}.{channel} would send tensors that {word}= does not protect"
             raise ConfigError(word, problem, hint=f"Return them as the update of `train`, or remove {word}=")
         return value
 
 
-def _holds_tensors(value: Any, depth: int) -> bool:
-    if isinstance(value, Tensors):
+def holds_tensors(value: Any, size: float = math.inf, masked: tuple[type, ...] = ()) -> bool:
+    """Return whether a message has tensors, an array of floats or a list of a model's `size`, outside of `masked`."""
+    if isinstance(value, masked):
+        return False
+    if isinstance(value, Tensors | Encoded):
         return bool(value)
-    if getattr(value, "ndim", 0) > 0:
-        return "float" in str(value.dtype)
-    items: Iterable[Any] = ()
     if isinstance(value, msgspec.Struct):
-        items = msgspec.structs.astuple(value)
-    elif isinstance(value, Mapping | list | tuple):
+        return any(holds_tensors(item, size, masked) for item in msgspec.structs.astuple(value))
+    if is_dataclass(value):
+        return any(holds_tensors(getattr(value, field.name), size, masked) for field in fields(value))
+    if isinstance(value, Mapping | list | tuple):
         items = cast(Any, value).values() if isinstance(value, Mapping) else cast(Any, value)
-    return depth > 0 and any(_holds_tensors(item, depth - 1) for item in items)
+        return len(items) >= size or any(holds_tensors(item, size, masked) for item in items)
+    return getattr(value, "ndim", 0) > 0 and "float" in str(value.dtype)
