@@ -16,7 +16,7 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, resume_optimizer
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.worker import Push
 from rolecall.architectures.fedasync import DISCOUNTING_OPTIONS, FEDASYNC, DiscountingServer
@@ -64,6 +64,9 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
         return self.optimizer
 
     async def _prepare(self) -> None:
+        # First, since the base class records the present optimizer and does not know of this state.
+        state = resume_optimizer(self, self.progress, self.buffer.optimizer)
+        self.buffer = msgspec.structs.replace(self.buffer, optimizer=state)
         await super()._prepare()
         if self.buffer.senders and (self.update_rule is None) != bool(self.buffer.total):
             self.logger.warning("rule= has been added or removed since the checkpoint, so its buffer is discarded.")

@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import allreduce, dpsgd, fedavg, fedbuff, gossip, hfl, prsgd, scaffold
+from rolecall.architectures import allreduce, dpsgd, fedasync, fedavg, fedbuff, gossip, hfl, prsgd, scaffold
 from rolecall.errors import ConfigError, RolecallError
 from rolecall.learn import FedAvgM, TorchModel
 
@@ -124,6 +124,31 @@ def test_fields_of_a_single_state_are_not_taken_for_states(tmp_path):
     app = rc.App(name="single", nodes={"a": rc.NodeSpec()}, roles={"a": {"role": rc.RoleSpec(Single)}})
     rc.run_sync(app, checkpoints=tmp_path)
     assert rc.run_sync(app, resume=tmp_path).states["a/role"].transform_state == 2
+
+
+class Fragile(FedAvgM):
+    is_broken = False
+
+    def step(self, params, mean, state):
+        if self.is_broken:
+            raise MemoryError
+        COUNTED_STEPS.append(state.steps)
+        return super().step(params, mean, state)
+
+
+COUNTED_STEPS = []
+
+
+@pytest.mark.parametrize(("builder", "options"), [(fedavg, {}), (fedasync, {}), (fedbuff, {"buffer_size": 2})])
+def test_an_optimizer_whose_first_step_has_failed_starts_without_momentum(builder, options, tmp_path, monkeypatch):
+    COUNTED_STEPS.clear()
+    train(builder, tmp_path, 1, optimizer="fedadam", **options)
+    with monkeypatch.context() as patch, pytest.raises(RolecallError, match="MemoryError"):
+        patch.setattr(Fragile, "is_broken", True)
+        train(builder, tmp_path, 2, optimizer=Fragile(), **options)
+    app = builder.app(make_model(), SITES, rounds=2, seed=1, optimizer=Fragile(), **options)
+    rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="failed")
+    assert COUNTED_STEPS[0] == 0
 
 
 class OwnMomentum(FedAvgM):

@@ -139,7 +139,7 @@ def test_a_model_that_is_not_finite_is_named() -> None:
     spoiled = [ArrayDataset(share.x * np.nan, share.y) for share in shares(1)]
     app = dpsgd.app(MODEL, spoiled, topology="ring", rounds=3, seed=SEED)
     with pytest.raises(
-        rc.errors.ApplicationFailed, match="node1/worker: the model after the steps of round 1 is not finite"
+        rc.errors.ApplicationFailed, match="node1/worker: the model after the steps of round 2 is not finite"
     ):
         rc.run_sync(app)
 

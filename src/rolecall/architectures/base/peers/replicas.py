@@ -210,7 +210,7 @@ class Replica(RoundHooks, Worker):
                 self, self.model, params, data, **self._batch_settings(data, round), **kept, **extent
             )
         self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
-        what = f"{self.id}: the model after the steps of round {round}"
+        what = f"{self.id}: the model after the steps of round {round + 1}"
         try:
             trained = await merging(self, params, require_finite, found.update.params, what, found.memory)
             if self.transforms_each_call:

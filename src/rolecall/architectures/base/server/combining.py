@@ -89,13 +89,16 @@ class MergingServer(SamplingServer):
     server_optimizer: ServerOptimizer | None = rc.element(optional=True)
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
 
+    async def _prepare(self) -> None:
+        await super()._prepare()
+        self.progress.optimizer = resume_optimizer(self, self.progress, self.progress.optimizer)
+
     async def _move_to(self, combined: Tensors, samples: int, state: OptimizerState) -> OptimizerState:
         """Make the next model from a combined one, by the transforms and the optimizer; return the latter's state."""
         params, round = self.params, self.state.round + 1
         combined = await transform_change(
             self, "on_result", combined, params, round=round, samples=samples, step=self.version
         )
-        state = resume_optimizer(self, self.progress, state)
         if self.server_optimizer is not None:
             combined, state = await merging(self, params, step_trained, self.server_optimizer, params, combined, state)
         self.set_model(combined)
