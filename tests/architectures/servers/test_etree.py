@@ -181,3 +181,12 @@ def test_a_cluster_without_children_is_named() -> None:
     cluster = {"node1/cluster1": {"children": []}}
     with pytest.raises(rc.errors.ApplicationFailed, match="node1/cluster1"):
         rc.run_sync(replace(app, relationships={**app.relationships, **cluster}))
+
+
+def test_a_schedule_follows_the_rounds_and_not_the_steps():
+    def build(rounds, lr):
+        return etree.app(MODEL, shares(4), clusters=(2, 1), steps=(3, 2), rounds=rounds, lr=lr, seed=SEED)
+
+    scheduled = build(2, lambda round: [0.2, 0.0][round - 1])
+    found, expected = (rc.run_sync(app, engine="sim").final.flat for app in (scheduled, build(1, 0.2)))
+    np.testing.assert_allclose(found, expected, atol=1e-12)
