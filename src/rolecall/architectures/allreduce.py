@@ -35,10 +35,12 @@ from rolecall.architectures.base.host import may_return, merging, tolerates_loss
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica, wait_for_majority
 from rolecall.architectures.base.peers.matchmaking import PATIENCE, choose_cut_off
 from rolecall.architectures.base.tolerance import Tolerant, overrides
+from rolecall.architectures.base.training.local import copy_states, restore_states
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.core.errors import summary_of
 from rolecall.core.groups import Late
 from rolecall.core.options import Configurable, with_default
+from rolecall.core.tensors import Tensors
 from rolecall.learn import lr_at
 
 __all__ = (
@@ -179,7 +181,15 @@ class AllReduceWorker(RejoiningReplica):
             return  # an earlier call, which had to wait, has made this step
         if self._partners is not None and (round > self.state.round or not self._partners):
             raise rc.Refused(f"it is not ready for step {round}")
-        stepped = None
+        before = copy_states(self, "transform_state", "objective_state")
+        try:
+            stepped, self.state.memory = await self._attempt_step(round)
+        except BaseException:
+            restore_states(self, before)  # the step may be repeated
+            raise
+        await self.finish_round(stepped)
+
+    async def _attempt_step(self, round: int) -> tuple[Tensors, Tensors | None]:
         with anyio.CancelScope() as attempt:
             self._attempt = attempt
             mine = await self.gradient(self.params, round)
@@ -190,10 +200,8 @@ class AllReduceWorker(RejoiningReplica):
             mean = await self.aggregator.reduce(values, round)
             found = await step_along(self, self.params, mean, lr_at(self.lr, round + 1))
             if not attempt.cancel_called:  # else the coordinator has been told that this step was not made
-                stepped, self.state.memory = found
-        if stepped is None:
-            raise rc.Refused(f"step {round} was aborted")
-        await self.finish_round(stepped)
+                return found
+        raise rc.Refused(f"step {round} was aborted")
 
     @rc.service(concurrent=True)
     async def tell_progress(self) -> StepProgress:

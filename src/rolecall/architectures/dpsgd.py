@@ -167,7 +167,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
         await super().finish_round(params)
 
     def check_sharing_method(self) -> None:
-        check_exchange(self.sharing_method, False, self.neighbourhood_rule)
+        check_exchange(self.sharing_method, rule=self.neighbourhood_rule)
         is_static = not isinstance(self.changing_graph, ChangingGraph)
         self.require_sharing(static_graph=is_static, lockstep=True, reliable=self.deadline_s is None)
 

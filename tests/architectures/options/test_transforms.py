@@ -6,12 +6,13 @@ import inspect
 import math
 import re
 
+import anyio
 import numpy as np
 import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import allreduce, asp, dpsgd, fedavg, fedbuff, gossip, prsgd, ps
+from rolecall.architectures import allreduce, asp, dpsgd, fedasync, fedat, fedavg, fedbuff, gossip, hermes, prsgd, ps
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import ClipNorm, FedAvgM, Median, Objective, Scale, SignFlip, TorchModel, Transform, Update
 from tests.architectures.references import serial
@@ -335,3 +336,59 @@ def test_only_nodes_that_hold_one_model_draw_the_same_numbers_for_a_result(modul
     DRAWS.clear()
     run(module.app(MODEL, shares(4), rounds=2, seed=SEED, transforms=[Noise()], **options))
     assert (len(DRAWS), len(set(DRAWS))) == (2 * 4, 2 * streams)
+
+
+def test_a_server_and_an_all_reduce_draw_the_same_numbers_for_a_result():
+    DRAWS.clear()
+    for module in fedavg, prsgd:
+        run(module.app(MODEL, shares(2), rounds=1, seed=SEED, transforms=[Noise()]))
+    assert (len(DRAWS), len(set(DRAWS))) == (3, 1)
+
+
+@pytest.mark.parametrize(
+    ("module", "options"), [(fedasync, {}), (fedat, {"tiers": 1}), (hermes, {"gate": False, "loss_weights": False})]
+)
+def test_the_rounding_of_a_download_is_no_part_of_a_change(module, options):
+    def run_with(on):
+        codecs = {"upload": None, "download": "quantize(4)"}
+        clip = [ClipNorm(0.01, on=on)]
+        return run(module.app(MODEL, shares(3), rounds=3, seed=SEED, transforms=clip, **codecs, **options)).final.flat
+
+    np.testing.assert_allclose(run_with("server"), run_with("client"), atol=1e-12)
+
+
+class Count(Transform):
+    def on_client(self, change, context):
+        context.state["calls"] = context.state.get("calls", 0) + 1
+        COUNTS.setdefault(context.client[-1], []).append((context.round, context.state["calls"]))
+        return change
+
+
+COUNTS = {}
+
+
+def restart_second_node(module, node):
+    """Return what `Count` sees on each node, of which the second and slowest restarts in the fourth round."""
+    app = module.app(MODEL, shares(3), rounds=9, devices=[0.1, 0.001, 0.1], deadline_s=500, transforms=[Count()])
+
+    async def main():
+        async with rc.simulation(app, heartbeat_timeout_s=1) as sim:
+            while len(COUNTS.get("1", ())) < 4:  # noqa: ASYNC110 - in virtual time
+                await anyio.sleep(0.001)
+            sim.at(anyio.current_time() + 0.001).crash(node, how="reset", for_s=0.01)
+            await sim.finished()
+
+    COUNTS.clear()
+    rc.simulate(main, seed=1)
+    return COUNTS
+
+
+@pytest.mark.parametrize(("module", "node"), [(fedavg, "client2"), (ps, "client2"), (allreduce, "node2")])
+def test_a_node_that_restarts_without_the_state_of_a_transform_warns(module, node, caplog):
+    assert [calls for _, calls in restart_second_node(module, node)["2"]].count(1) == 2
+    assert len(re.findall(rf"{node}/\w+ has restarted without its context.state", caplog.text)) == 1
+
+
+def test_an_aborted_step_of_an_all_reduce_leaves_no_trace_in_the_state():
+    seen = restart_second_node(allreduce, "node2")["1"]
+    assert len(seen) > 9 and all(round == calls for round, calls in seen)

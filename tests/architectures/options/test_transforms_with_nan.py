@@ -24,7 +24,7 @@ from rolecall.architectures import (
     selsync,
 )
 from rolecall.errors import ApplicationFailed
-from rolecall.learn import Transform
+from rolecall.learn import ClipNorm, Transform
 from tests.architectures.small import MODEL, SEED, nodes, shares, start
 
 RING = {"topology": "ring"}
@@ -83,23 +83,18 @@ def test_the_step_of_a_parameter_server_has_the_other_gradients():
         (adpsgd, RING),
     ],
 )
-def test_a_peer_takes_a_spoiled_difference_for_zero(module, options):
-    history, expected = (run(module, Multiply("on_server", factor), **options) for factor in (math.nan, 0.0))
-    assert list_excluded(history) == {"node2"}
+@pytest.mark.parametrize("stage", ["on_server", "on_result"])
+def test_a_peer_takes_a_spoiled_difference_for_zero(module, options, stage, caplog):
+    history, expected = (run(module, Multiply(stage, factor), **options) for factor in (math.nan, 0.0))
     assert history.models == expected.models
+    assert not list_excluded(history) and f"`{stage}` of Multiply returned NaN" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("module", "options"),
-    [
-        *((module, {}) for module in (fedavg, fedsgd, etree, ps, fedasync, prsgd, allreduce)),
-        (dpsgd, RING),
-        (easgd, {"tau": 1}),
-    ],
-)
-def test_a_spoiled_result_never_becomes_the_model(module, options):
+@pytest.mark.parametrize("module", [fedavg, fedsgd, etree, ps, fedasync, prsgd, allreduce])
+def test_a_spoiled_result_never_becomes_the_common_model(module):
+    transforms = ClipNorm(on="result"), Multiply("on_result"), ClipNorm(on="result")
     with pytest.raises(ApplicationFailed, match="`on_result` of Multiply returned NaN or infinite values in round 2"):
-        run(module, Multiply("on_result"), rounds=2, **options)
+        run(module, *transforms, rounds=2)
 
 
 class Clean(Transform):

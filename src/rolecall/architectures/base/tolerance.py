@@ -308,10 +308,10 @@ def choose_rule(role: rc.Role, rule: Rule, count: int, expected: int) -> Rule:
     needed, name = count_needed_updates(rule), type(rule).__name__
     if not 0 < count < expected or expected < needed:
         return rule
-    hint = "Combine more clients in each round or step"
+    hint = "Select more clients for each round or step"
     if (adapted := adapt_rule(rule, count, expected)) is None:
         where = f"{role.id}: {name} does not tolerate {expected - count} failed clients"
-        raise rc.errors.QuorumMissed(where, needed, count, {}, hint=f"{hint}, or set quorum=0 to skip such ones")
+        raise rc.errors.QuorumMissed(where, needed, count, {}, hint=f"{hint}, or set quorum=0 to skip it")
     if (now := count_tolerated(adapted, count)) < (before := count_tolerated(rule, expected)):
         text = "%s got %d of %d updates, which lowers the faulty ones that it tolerates from %d to %s. %s."
         warn_once(role, now, text, name, count, expected, before, now or "none", hint)

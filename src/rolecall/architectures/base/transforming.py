@@ -11,7 +11,7 @@ import numpy as np
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.host import merging, warn_once
+from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_once
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
@@ -35,19 +35,23 @@ class Transforming(rc.Extension):
     update_transforms: list[Transform] = rc.element()
     transform_state = OptionalState(TransformState)
 
-    def _apply_transforms(self, stage: Stage, change: Tensors, step: int, is_common: bool, **known: Any) -> Tensors:
+    def _apply_transforms(self, stage: Stage, change: Tensors, step: int, is_own: bool, **known: Any) -> Tensors:
         mark_applied(self, stage)
-        kept, draw = self.transform_state, self.common_rng if is_common else self.rng
+        kept, first, culprit = self.transform_state, change, None
+        is_common = stage == "on_result" and not is_own  # the members of a group share one result
         # A role that trains several models names that of each client, or of the result (None), to keep them apart.
         model = getattr(self, "_transformed_models", {}).get(known["client"], "")
         for label, transform in self._label_transforms(stage).items():
             key, where = f"{label} {model} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
             state: dict[str, Any] = {**kept.tensors.get(key, {}), **kept.numbers.get(key, {})}
+            draw = self.common_rng if is_common else self.rng
             rng = draw(f"transform {label}{model} {stage} {known['client']}", step)
             found: object = getattr(transform, stage)(change, TransformContext(state=state, rng=rng, **known))
             if not isinstance(found, Tensors):
                 raise CallerError(f"{where} returned a {type(found).__name__}. Return the change as rc.Tensors.")
             given, change = change, found.of_spec(change.spec, where)
+            if change is not given and not change.isfinite() and given.isfinite():
+                culprit = type(transform).__name__
             state = {name: value.item() if isinstance(value, np.generic) else value for name, value in state.items()}
             if odd := [name for name, value in state.items() if not isinstance(value, Tensors | int | float)]:
                 raise CallerError(f"{where}: context.state[{odd[0]!r}] cannot be kept. Store rc.Tensors or a number.")
@@ -56,16 +60,15 @@ class Transforming(rc.Extension):
             if state or key in kept.tensors:
                 kept.tensors[key] = {name: value for name, value in state.items() if isinstance(value, Tensors)}
                 kept.numbers[key] = {name: value for name, value in state.items() if not isinstance(value, Tensors)}
-        return change
-
-    def _report_not_finite(self, stage: Stage, round: int) -> None:
-        """Raise `CallerError` for a result. A single update is excluded by its receiver, which cannot say why."""
-        names = " or ".join(type(each).__name__ for each in self._label_transforms(stage).values())
-        problem = f"`{stage}` of {names} returned NaN or infinite values in round {round}"
+        if culprit is None or change.isfinite():
+            return change
+        problem = f"`{stage}` of {culprit} returned NaN or infinite values in round {known['round']}"
         hint = "If it divides by a norm, note that a change can be zero"
-        if stage == "on_result":
+        if is_common:
             raise CallerError(f"{self.id}: {problem}. {hint}.")
-        warn_once(self, stage, "%s, so such an update is excluded. %s.", problem, hint)
+        # The receiver of an update excludes it, but cannot name the transform.
+        warn_once(self, stage, "%s%s. %s.", problem, ", which count as no change" if is_own else "", hint)
+        return first * 0 if is_own else change
 
     def _label_transforms(self, stage: Stage) -> dict[str, Transform]:
         """Return the transforms of a stage, by a label that outlasts the addition of other classes."""
@@ -103,7 +106,7 @@ async def transform_change(
     client: rc.RoleId | None = None,
     is_gradient: bool = False,
     step: int | None = None,
-    is_common: bool = False,
+    is_own: bool = False,
 ) -> Tensors:
     """Return `values` after the role's transforms of a stage; the same object if there are none, or none changes it.
 
@@ -111,7 +114,7 @@ async def transform_change(
         values: a change or a gradient; or, with `start`, a model whose difference from `start` is transformed.
         client: whose values they are; in `on_client`, the role's own.
         step: tells apart the random numbers of several calls in one round.
-        is_common: several roles transform the same values, and must draw the same random numbers.
+        is_own: the change goes only into the role's own model, so it is dropped if a transform makes it NaN.
     """
     if not isinstance(role, Transforming) or not has_transforms(role, stage):
         return values
@@ -122,12 +125,13 @@ async def transform_change(
         origin = None if start is None else start.only("trained")
         whole = values if start is None else values.of_spec(start.spec, f"{role.id}: the model to transform")
         before = whole.only("trained") if origin is None else whole.only("trained") - origin
-        after = role._apply_transforms(stage, before, round if step is None else step, is_common, **known)  # pyright: ignore[reportPrivateUsage]
-        if after is not before and not after.isfinite() and before.isfinite():
-            role._report_not_finite(stage, round)  # pyright: ignore[reportPrivateUsage]
+        after = role._apply_transforms(stage, before, round if step is None else step, is_own, **known)  # pyright: ignore[reportPrivateUsage]
         return values if after is before else whole.replace(after if origin is None else origin + after)
 
-    return await merging(role, values, apply)
+    transformed = await merging(role, values, apply)
+    if stage != "on_result" or is_own:  # a worker of a group downloads the state of a common result
+        warn_of_lost_state(role, keeps_state(role, stage))
+    return transformed
 
 
 async def transform_result(

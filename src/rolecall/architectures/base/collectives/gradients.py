@@ -138,7 +138,7 @@ async def transform_mean(role: Replica, mean: Tensors, start: Tensors | None = N
     if isinstance(role, CommonStepping) and isinstance(role, Transforming):
         _copy_result_state(role.common_state.transforms, role.transform_state)
     known: dict[str, Any] = {"round": role.state.round + 1, "samples": 0, "is_gradient": start is None}
-    return await transform_change(role, "on_result", mean, start, is_common=True, **known)
+    return await transform_change(role, "on_result", mean, start, **known)
 
 
 async def apply_outer_optimizer(role: Replica, start: Tensors, result: Tensors) -> Tensors:

@@ -87,17 +87,15 @@ class SharingRole(Tolerant):
         """Return `merge(received)` for a round (counted from 0), with transforms of the differences from `own`.
 
         `on_server` gets that of each received model, and `on_result` that of the merged one. Peers do not send their
-        numbers of samples, so each counts as one. A difference that `on_server` makes NaN or infinite counts as zero.
+        numbers of samples, so each counts as one.
         """
         self._has_merged = True
-        known: dict[str, Any] = {"round": round + 1, "samples": 1, "step": step}
+        known: dict[str, Any] = {"round": round + 1, "samples": 1, "step": step, "is_own": True}
         if has_transforms(self, "on_server"):
             received = dict(received)
             for who, model in received.items():
                 start = own.select({name: name for name in model})  # a sharing method omits frozen tensors
-                found = await transform_change(self, "on_server", model, start, client=who, **known)
-                is_valid = found is model or await self.averageable({who: found}, start, round + 1)
-                received[who] = found if is_valid else start
+                received[who] = await transform_change(self, "on_server", model, start, client=who, **known)
         merged = await transform_change(self, "on_result", await merging(self, own, merge, received), own, **known)
         if self._next_sharing_state is not None:
             cast(Any, self).state.sharing_state, self._next_sharing_state = self._next_sharing_state, None
@@ -189,7 +187,7 @@ class SharingPeer(SharingRole, Peer):
 
 
 def check_exchange(
-    method: Sharing | None, on_server: bool, rule: object = None, secure: SecureSum | None = None
+    method: Sharing | None, on_server: bool = False, rule: object = None, secure: SecureSum | None = None
 ) -> None:
     """Raise `ConfigError` unless a sharing method, transforms `on_server`, a rule and a secure sum combine."""
     if isinstance(rule, WeightedMean) and rule.weighting != "equal":

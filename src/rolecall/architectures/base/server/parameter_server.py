@@ -286,7 +286,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         if not isinstance(result, Exception):
             result = await merging(self, self.params, self._validate, worker, result, pulled)
         if not isinstance(result, Exception) and result.values and not is_probe:
-            result = await self._transform_push(worker, result, pulled)
+            result = await self._transform_received(worker, result, pulled)
         clock = self.clocks[worker]
         self.clocks.finish(worker)  # after a failure too, so that a bad batch is not tried again
         self.jobs_done += 1
@@ -299,7 +299,10 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self._measured.append((worker, Update(NO_TENSORS, result.samples, result.loss, result.metrics)))
         await self.on_update(worker, result, staleness)
 
-    async def _transform_push(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
+    async def _transform_received(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
+        if pulled is not None and self.upload_codec is None and self.download_codec is not None:
+            # The worker has sent a whole model, which it has trained from the rounded one.
+            pulled = await self._accept_model(PulledModel(encoded=await self._encode_download(pulled, push.version)))
         start, is_gradient = (pulled or self.params) if self.receives == "model" else None, self.receives == "gradient"
         known: dict[str, Any] = {"round": self.state.round + 1, "samples": push.samples, "step": self.clocks[worker]}
         values = await transform_change(

@@ -22,7 +22,8 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import derive_deadline
 from rolecall.architectures.base.server.gradients import GradientMean, GradientServer, make_gradient
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
-from rolecall.architectures.base.server.worker import Job, Push, PushWorker, copy_states, restore_states
+from rolecall.architectures.base.server.worker import Job, Push, PushWorker
+from rolecall.architectures.base.training.local import copy_states, restore_states
 from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import copy
-from typing import Any, ClassVar, Literal, TypeAlias, cast, get_args
+from typing import ClassVar, Literal, TypeAlias, cast, get_args
 
 import anyio
 import msgspec
@@ -20,8 +19,10 @@ from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.links import Push as Push
 from rolecall.architectures.base.training.local import (
     compute_gradient,
+    copy_states,
     may_keep_memory,
     require_objectives_used,
+    restore_states,
     train_locally,
 )
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
@@ -218,17 +219,6 @@ class PushWorker(Worker, LocalTester, ServerLink):
 
     def _batch_size(self, job: Job) -> int:
         return resolve_batch_size(self.data, job.batch_size or self.batch_size)
-
-
-def copy_states(role: rc.Role, *names: str) -> dict[str, Any]:
-    """Return copies of those of these states that a role has, so that it can forget work that is discarded."""
-    return {name: copy.deepcopy(getattr(role, name)) for name in names if hasattr(role, name)}
-
-
-def restore_states(role: rc.Role, states: dict[str, Any]) -> None:
-    """Return a role to the result of `copy_states`."""
-    for name, state in states.items():
-        setattr(role, name, copy.deepcopy(state))
 
 
 def _subtract(push: Push, pulled: Tensors) -> Push:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
@@ -149,3 +150,14 @@ async def compute_gradient(
     if call.memory is not None and call.memory.isfinite():  # else one bad batch would spoil all later steps
         role.objective_state = ObjectiveState(kept=call.memory or None)
     return found
+
+
+def copy_states(role: rc.Role, *names: str) -> dict[str, Any]:
+    """Return copies of those of these states that a role has, so that it can forget work that is discarded."""
+    return {name: copy.deepcopy(getattr(role, name)) for name in names if hasattr(role, name)}
+
+
+def restore_states(role: rc.Role, states: dict[str, Any]) -> None:
+    """Return a role to the result of `copy_states`."""
+    for name, state in states.items():
+        setattr(role, name, copy.deepcopy(state))

@@ -64,7 +64,8 @@ class ReleasingClient(rc.Role):
     def _require_no_tensors(self, channel: str, value: object) -> object:
         if (word := self._name_protection()) is not None and holds_tensors(value):
             problem = f"{self.id}.{channel} would send tensors that {word}= does not protect"
-            raise ConfigError(word, problem, hint=f"Return them as the update of `train`, or remove {word}=")
+            hint = f"Return a model as the update of `train`, return statistics as a list, or remove {word}="
+            raise ConfigError(word, problem, hint=hint)
         return value
 
 
