@@ -8,10 +8,8 @@ each cluster's label distribution matches the global one, which is our interpret
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
-from functools import partial
 from typing import Any, Unpack
 
 import msgspec
@@ -42,7 +40,6 @@ from rolecall.architectures.base.rounds.compression import Codecs, CompressingCl
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
 from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, TreeKeeper, wait_for_heads
 from rolecall.architectures.base.tolerance import answered
-from rolecall.architectures.hfl import lr_of_step
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, added_later, with_default
 from rolecall.core.tensors import Tensors
@@ -205,8 +202,7 @@ def _assemble(build: Build) -> rc.App:
     keeping = wait_for_heads(limits["deadline_s"], [*steps, 1], sum(clusters) + 1)
     idle = [] if organized else ["organize_every"]
     first = make_coordinator(build, workload, keeping, extensions, in_tree=True, without=idle, cluster=lowest)
-    schedule = {"lr": partial(lr_of_step, build["lr"], math.prod(steps))} if callable(build["lr"]) else {}
-    leaf = msgspec.structs.replace(make_trainer(build, workload, first, **schedule), extensions=[DataReporter])
+    leaf = msgspec.structs.replace(make_trainer(build, workload, first), extensions=[DataReporter])
     roles = {f"node[1-{count}]": {"leaf": leaf}, "node1": {"coordinator": first}}
     below = {"root": f"node1/cluster{top}", "heads": "node*/cluster*", "leaves": "node*/leaf"}
     relationships: dict[str, dict[str, Any]] = {"node1/coordinator": below}

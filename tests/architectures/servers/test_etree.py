@@ -183,10 +183,10 @@ def test_a_cluster_without_children_is_named() -> None:
         rc.run_sync(replace(app, relationships={**app.relationships, **cluster}))
 
 
-def test_a_schedule_follows_the_rounds_and_not_the_steps():
+def test_a_schedule_gets_the_steps_of_the_lowest_layer():
     def build(rounds, lr):
         return etree.app(MODEL, shares(4), clusters=(2, 1), steps=(3, 2), rounds=rounds, lr=lr, seed=SEED)
 
-    scheduled = build(2, lambda round: [0.2, 0.0][round - 1])
+    scheduled = build(2, lambda step: [0.2, 0.0][(step - 1) // 6])
     found, expected = (rc.run_sync(app, engine="sim").final.flat for app in (scheduled, build(1, 0.2)))
     np.testing.assert_allclose(found, expected, atol=1e-12)
