@@ -40,7 +40,6 @@ from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNee
 from rolecall.core.errors import summary_of
 from rolecall.core.groups import Late
 from rolecall.core.options import Configurable, with_default
-from rolecall.core.tensors import Tensors
 from rolecall.learn import lr_at
 
 __all__ = (
@@ -171,6 +170,7 @@ class AllReduceWorker(RejoiningReplica):
     _partners: Collection[rc.RoleId] | None = None  # empty between `abort_step` and `join_formation`
     _attempt: anyio.CancelScope | None = None
     _gradient_round: int | None = None
+    _before_step: tuple[int, dict[str, Any]] = (-1, {})  # the last step that it has begun, and the user's state then
 
     def _list_model_needs(self) -> list[ModelNeed]:
         return [GRADIENTS]
@@ -181,15 +181,9 @@ class AllReduceWorker(RejoiningReplica):
             return  # an earlier call, which had to wait, has made this step
         if self._partners is not None and (round > self.state.round or not self._partners):
             raise rc.Refused(f"it is not ready for step {round}")
-        before = copy_states(self, "transform_state", "objective_state")
-        try:
-            stepped, self.state.memory = await self._attempt_step(round)
-        except BaseException:
-            restore_states(self, before)  # the step may be repeated
-            raise
-        await self.finish_round(stepped)
-
-    async def _attempt_step(self, round: int) -> tuple[Tensors, Tensors | None]:
+        if self._before_step[0] == round:  # only now is it certain that the aborted attempt has not counted
+            restore_states(self, self._before_step[1])
+        self._before_step, stepped = (round, copy_states(self, "transform_state", "objective_state")), None
         with anyio.CancelScope() as attempt:
             self._attempt = attempt
             mine = await self.gradient(self.params, round)
@@ -200,8 +194,10 @@ class AllReduceWorker(RejoiningReplica):
             mean = await self.aggregator.reduce(values, round)
             found = await step_along(self, self.params, mean, lr_at(self.lr, round + 1))
             if not attempt.cancel_called:  # else the coordinator has been told that this step was not made
-                return found
-        raise rc.Refused(f"step {round} was aborted")
+                stepped, self.state.memory = found
+        if stepped is None:
+            raise rc.Refused(f"step {round} was aborted")
+        await self.finish_round(stepped)
 
     @rc.service(concurrent=True)
     async def tell_progress(self) -> StepProgress:

@@ -392,3 +392,19 @@ def test_a_node_that_restarts_without_the_state_of_a_transform_warns(module, nod
 def test_an_aborted_step_of_an_all_reduce_leaves_no_trace_in_the_state():
     seen = restart_second_node(allreduce, "node2")["1"]
     assert len(seen) > 9 and all(round == calls for round, calls in seen)
+
+
+class SlowToReceive(allreduce.RingAllReduce):
+    async def total(self, vector, step):
+        found = await super().total(vector, step)
+        await anyio.sleep(8 if (self.id.home, step) == ("node3", 2) else 0)
+        return found
+
+
+def test_a_step_that_the_others_have_finished_stays_in_the_state():
+    COUNTS.clear()
+    history = run(
+        allreduce.app(MODEL, shares(3), rounds=5, deadline_s=5, transforms=[Count()], aggregator=SlowToReceive)
+    )
+    assert any("caught_up" in each.values for each in history.metrics)
+    assert COUNTS["3"] == [(round, round) for round in range(1, 6)]
