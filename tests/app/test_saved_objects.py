@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
@@ -82,6 +84,18 @@ def test_a_saved_application_takes_overrides_and_is_saved_again(tmp_path):
     assert train(rc.load(second), overrides=["objective.weight=3"]) == train(build(objective=Decay(3), **parts))
 
 
+def decay(round, first=0.4, token=None):
+    return first / round
+
+
+@pytest.mark.parametrize("module", [fedavg, hfl, dpsgd])
+@pytest.mark.parametrize("lr", [decay, partial(decay, first=0.1)])
+def test_a_saved_application_keeps_its_schedule(module, lr, tmp_path):
+    expected = train(build(module, lr=lr), run_dir=tmp_path / "run")
+    assert expected != train(build(module, lr=lr(1)))
+    assert train(rc.load(next(tmp_path.rglob("app.yaml")))) == expected
+
+
 def make_edited_optimizer():
     optimizer = learn.FedAdagrad()
     optimizer.beta2 = 0.5  # no argument sets it
@@ -94,6 +108,9 @@ def make_edited_optimizer():
         {"rule": Pick(0, password="hunter2")},
         {"transforms": Reporting()},
         {"optimizer": make_edited_optimizer()},
+        {"lr": partial(decay, token="hunter2")},
+        {"lr": partial(decay, token=["hunter2"])},
+        {"lr": partial(lambda round, first: first, first=0.1)},
         *(
             {"transforms": Shrink(note=note)}
             for note in (torch.ones(2), np.ones(2), b"x", "${lr}", [0] * 2_000, lambda: 0, Pick(0, "hunter2"))

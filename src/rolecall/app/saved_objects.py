@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+from functools import partial
 from typing import Any, Final
 
 from rolecall.app import importing
@@ -50,6 +51,8 @@ class _SettingsPacker(ObjectPacker):
         kind = type(value)
         if kind in (list, tuple, dict) or inspect.isclass(value) or inspect.isfunction(value):
             return super().entry_of(value)
+        if kind is partial and all(map(_is_number_or_function, (value.func, *value.args, *value.keywords.values()))):
+            return super().entry_of(value)  # such as a learning-rate schedule
         if kind.__module__.startswith("rolecall."):
             return ["called", self.name_of(kind), [], self._pairs(_find_arguments(value).items()), None, [], []]
         if getattr(kind, "_is_saved_in_files", False) and vars(value).keys() <= _list_public_fields(kind):
@@ -61,6 +64,10 @@ class _SettingsPacker(ObjectPacker):
         if (name := importing.reference(value)) is None:
             raise NotPortable("it cannot be imported")
         return public_path(name)
+
+
+def _is_number_or_function(value: Any) -> bool:
+    return value is None or type(value) in (bool, int, float, partial) or inspect.isfunction(value)
 
 
 def _list_public_fields(kind: type) -> set[str]:
