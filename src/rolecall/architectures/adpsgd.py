@@ -28,12 +28,11 @@ from rolecall.architectures.base.peers.sharing import (
     Merge,
     SharingRole,
     SharingSettings,
-    check_exchange,
     check_method,
     sharing_elements,
 )
 from rolecall.architectures.base.tolerance import overrides
-from rolecall.architectures.base.transforming import has_transforms, require_transformed
+from rolecall.architectures.base.transforming import require_transformed
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, with_default
 from rolecall.core.tensors import Tensors
@@ -86,7 +85,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     async def setup(self) -> None:
         self.changing = anyio.Lock(fast_acquire=True)  # held while a new model is made of the present one
         check_method(self.exchange_sharing, "sharing")
-        check_exchange(self.exchange_sharing, has_transforms(self, "on_server"))
+        self._check_parts()
         if self.exchange_sharing is not None and overrides(self, ExchangeAggregator, ("exchange", "merge")):
             problem = f"{type(self).__name__} overrides `exchange` or `merge`, which a sharing method replaces"
             raise ConfigError("sharing", problem, hint="Keep both, or send whole models")

@@ -37,7 +37,6 @@ from rolecall.architectures.base.peers.sharing import (
     AnySharing,
     SharingPeer,
     SharingSettings,
-    check_exchange,
     check_method,
     make_optional_sharing,
     read_sharing,
@@ -46,12 +45,11 @@ from rolecall.architectures.base.peers.sharing import (
 from rolecall.architectures.base.privacy.building import AnySecure
 from rolecall.architectures.base.privacy.secure_peers import MASKED_MESSAGES, NeighbourSum
 from rolecall.architectures.base.training.releasing import holds_tensors
-from rolecall.architectures.base.transforming import has_transforms
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Rule, Update
+from rolecall.learn import Rule, Update, WeightedMean
 from rolecall.learn.codecs import Encoded
 from rolecall.learn.merging import count_needed_updates
 from rolecall.learn.model import NO_TENSORS
@@ -167,7 +165,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
         await super().finish_round(params)
 
     def check_sharing_method(self) -> None:
-        check_exchange(self.sharing_method, rule=self.neighbourhood_rule)
+        _check_rule(self.neighbourhood_rule)
         is_static = not isinstance(self.changing_graph, ChangingGraph)
         self.require_sharing(static_graph=is_static, lockstep=True, reliable=self.deadline_s is None)
 
@@ -222,7 +220,8 @@ class SecureMixing(rc.Extension, DPSGDNode):
 
     async def setup(self) -> None:
         if self.secure is not None:
-            check_exchange(self.sharing_method, has_transforms(self, "on_server"), self.neighbourhood_rule, self.secure)
+            self._check_parts(secure=self.secure)
+            _check_secure(self.secure)
             classes = type(self).__mro__
             _require_kept(classes[: classes.index(SecureMixing)], "provide_model")
             _require_kept(classes[classes.index(SecureMixing) :], *_REPLACED_HOOKS)
@@ -271,6 +270,18 @@ class SecureMixing(rc.Extension, DPSGDNode):
     def _check_sent(self, message: object) -> None:
         if self.secure is not None and holds_tensors(message, self.params.size, MASKED_MESSAGES):
             raise _make_leak_error(self.id, "would send tensors that are not masked")
+
+
+def _check_rule(rule: Rule | None) -> None:
+    if isinstance(rule, WeightedMean) and rule.weighting != "equal":
+        problem = f"peers send only their models, so a mean cannot have weights by {rule.weighting}"
+        raise ConfigError("rule", problem, hint='Give WeightedMean("equal"), or remove rule=')
+
+
+def _check_secure(secure: SecureSum) -> None:
+    if secure != type(secure)(bits=secure.bits, step=secure.step):
+        problem = "corrupt, dropouts, neighbours and threshold have no effect between neighbours"
+        raise ConfigError("secure", problem, hint="Give only `bits` and `step`")
 
 
 def _make_leak_error(who: rc.RoleId, problem: str) -> ConfigError:
@@ -349,9 +360,11 @@ def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpe
     """Return the elements for `sharing`, `rule` and `secure` of a worker that mixes in lockstep."""
     elements = sharing_elements(build, static_graph=is_static, lockstep=True, reliable=build["deadline_s"] is None)
     if (rule := build.get("rule")) is not None:
+        _check_rule(rule)
         elements["neighbourhood_rule"] = rc.ElementSpec(value=rule)
     if build.get("secure") is not None:
         if (secure := make_secure(build["secure"])) is not None:
+            _check_secure(secure)
             if not issubclass(worker := build.role_class("trainer"), DPSGDNode):
                 problem = f"{worker.__name__} lacks `share`, which secure aggregation replaces"
                 raise ConfigError("secure", problem, hint="Derive the trainer from DPSGDNode")

@@ -1,7 +1,8 @@
 """What the parts of a round need and hide, and the check of their combination.
 
 A role lists what it needs in the class attribute `needs`; `SecureSum`, `CentralDP` and `LocalDP` list what they hide
-in `hides`. A subclass that overrides a hook needs what the hook receives, unless it declares otherwise.
+in `hides`, and `_find_hidden` has that of other keywords. A subclass that overrides a hook needs what the hook
+receives, unless it declares otherwise.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any, Final, Literal, TypeAlias, cast
 import rolecall as rc
 from rolecall.core.errors import ConfigError, DeclarationError, nearest
 from rolecall.learn import Transform, WeightedMean
+from rolecall.learn.sharing import Full
 
 Need: TypeAlias = Literal[
     "all_updates", "single_updates", "own_calls", "client_reports", "other_shapes", "sample_weights", "compression",
@@ -21,7 +23,7 @@ Need: TypeAlias = Literal[
 
 _REASONS: Final[Mapping[str, str]] = {
     "all_updates": "needs each client's update, and gets only their sum",
-    "single_updates": "handles the clients' individual updates, which are hidden",
+    "single_updates": "handles the clients' individual updates, and gets only their sum",
     "own_calls": "calls the clients in its own way, which would not protect their individual updates",
     "client_reports": "reads more of each client than its update, such as its loss, which is private",
     "other_shapes": "takes updates of other shapes than the model's, which cannot be added to it",
@@ -29,20 +31,37 @@ _REASONS: Final[Mapping[str, str]] = {
     "compression": "would compress messages, but masks cancel only in dense vectors of exact values",
     "all_replies": "reads all replies of a round at once",
 }
+_ONLY_PARTS: Final = "needs each neighbour's model, and gets only parts or differences"
 _CHANGE_OF_MODEL: Final = ("upload", "download", "transforms", "optimizer")
 """The keywords whose parts compute with an update's difference from the model."""
 
 
 def check_combination(**parts: Any) -> None:
-    """Raise `ConfigError` if one part needs what another hides. Each is given by its keyword, and may be None."""
+    """Raise `ConfigError` if one part needs what another hides. Each is given by its keyword, and may be None.
+
+    The rule of a peer is given as `peer_rule`, since even a mean needs each neighbour's model there.
+    """
     given = [(word, part) for word, value in parts.items() for part in _list_parts(value)]
     for word, part in given:
         for need, who in find_needs(part, word).items():
             for hider, other in given:
-                if need in getattr(other, "hides", ("other_shapes",) if hider in _CHANGE_OF_MODEL else ()):
-                    removable = word in ("rule", *_CHANGE_OF_MODEL)
-                    hint = f"Remove {word}= or {hider}=" if removable else f"Use another {word}, or remove {hider}="
-                    raise ConfigError(hider, f"{who} {_REASONS[need]}", hint=hint)
+                if reason := _find_hidden(other, hider).get(need):
+                    raise ConfigError(hider, f"{who} {reason}", hint=_suggest(word.removeprefix("peer_"), hider))
+
+
+def _suggest(word: str, hider: str) -> str:
+    if hider == "sharing":
+        return f'Share whole models, as "half" does, or remove {word}='
+    is_removable = word in ("rule", "sharing", *_CHANGE_OF_MODEL)
+    return f"Remove {word}= or {hider}=" if is_removable else f"Use another {word}, or remove {hider}="
+
+
+def _find_hidden(part: Any, word: str) -> dict[str, str]:
+    """Return what the value of the keyword `word` hides, each with the reason to refuse a part that needs it."""
+    if word == "sharing":
+        return {} if isinstance(part, Full) else dict.fromkeys(("all_updates", "single_updates"), _ONLY_PARTS)
+    hidden = getattr(part, "hides", ("other_shapes",) if word in _CHANGE_OF_MODEL else ())
+    return {need: reason for need, reason in _REASONS.items() if need in hidden}
 
 
 def find_needs(part: Any, word: str = "") -> dict[str, str]:
@@ -56,9 +75,10 @@ def find_needs(part: Any, word: str = "") -> dict[str, str]:
     if word == "rule" and class_ is WeightedMean:
         weighting = cast(WeightedMean, part).weighting
         return {} if weighting == "equal" else {"sample_weights": f"a mean with weights by {weighting}"}
-    if word == "rule":
+    if word in ("rule", "peer_rule"):
         return {"all_updates": f"rule={part!r}" if isinstance(part, str) else name}
-    return {"compression": f"{word}="} if word in ("upload", "download") else {}
+    is_exact = type(part) is Full and part.codec is None
+    return {"compression": f"{word}="} if word in ("upload", "download", "sharing") and not is_exact else {}
 
 
 def _find_needs_of_role(class_: type[rc.Role], name: str) -> dict[str, str]:

@@ -8,6 +8,7 @@ from typing import Any, ClassVar, TypeAlias, cast
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.needs import check_combination
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.tolerance import Tolerant
@@ -16,8 +17,8 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
-from rolecall.learn.merging import InvalidUpdate, WeightedMean
-from rolecall.learn.privacy import SecureSum, make_secure
+from rolecall.learn.merging import InvalidUpdate
+from rolecall.learn.privacy import make_secure
 from rolecall.learn.sharing import Full, Sharing, SharingState, check_sharing, decode_shared, make_sharing
 
 AnySharing: TypeAlias = Sharing | Codec | str | None
@@ -46,6 +47,12 @@ class SharingRole(Tolerant):
 
     def _get_sharing(self) -> Sharing:
         return cast(Sharing, getattr(self, self._sharing_element))
+
+    def _check_parts(self, **more: Any) -> None:
+        """Raise `ConfigError` unless the role's sharing method, its transforms, its rule and `more` combine."""
+        transforms = getattr(self, "update_transforms", None) if has_transforms(self, "on_server") else None
+        rule = getattr(self, "neighbourhood_rule", None)
+        check_combination(peer_rule=rule, transforms=transforms, sharing=self._get_sharing(), **more)
 
     async def _start_sharing(self, params: Tensors) -> None:
         """Start the method's state from a model, unless the role has been resumed with the state of this method."""
@@ -132,7 +139,7 @@ class SharingPeer(SharingRole, Peer):
     def require_sharing(self, *, static_graph: bool, lockstep: bool, reliable: bool) -> None:
         """Raise `ConfigError` if the method needs more guarantees; see `rolecall.learn.sharing.SharingNeeds`."""
         check_method(self.sharing_method, "sharing", static_graph=static_graph, lockstep=lockstep, reliable=reliable)
-        check_exchange(self.sharing_method, has_transforms(self, "on_server"))
+        self._check_parts()
 
     async def encode_model(self, params: Tensors, round: int) -> Encoded | None:
         """Encode a model for a round (counted from 0); return None if the full model is sent."""
@@ -186,29 +193,6 @@ class SharingPeer(SharingRole, Peer):
         await super()._start_sharing(params)
 
 
-def check_exchange(
-    method: Sharing | None, on_server: bool = False, rule: object = None, secure: SecureSum | None = None
-) -> None:
-    """Raise `ConfigError` unless a sharing method, transforms `on_server`, a rule and a secure sum combine."""
-    if isinstance(rule, WeightedMean) and rule.weighting != "equal":
-        problem = f"peers send only their models, so a mean cannot have weights by {rule.weighting}"
-        raise ConfigError("rule", problem, hint='Give WeightedMean("equal"), or remove rule=')
-    if rule is not None or on_server:
-        word, who = ("transforms", "`on_server`") if rule is None else ("rule", type(rule).__name__)
-        if method is not None and not isinstance(method, Full):
-            problem = f"{who} needs each neighbour's model, and {type(method).__name__} sends only parts or differences"
-            raise ConfigError(word, problem, hint=f'Share whole models, as "half" does, or remove {word}=')
-        if secure is not None:
-            problem = f"{who} needs each neighbour's model, and gets only their sum"
-            raise ConfigError("secure", problem, hint=f"Remove {word}= or secure=")
-    if secure is not None and secure != type(secure)(bits=secure.bits, step=secure.step):
-        problem = "corrupt, dropouts, neighbours and threshold have no effect between neighbours"
-        raise ConfigError("secure", problem, hint="Give only `bits` and `step`")
-    if secure is not None and make_optional_sharing(method) is not None:
-        problem = "masks cancel only in dense vectors of integers, which a sharing method would not keep"
-        raise ConfigError("secure", problem, hint="Remove sharing=; SecureSum(bits=32) halves the messages")
-
-
 def check_method(method: Sharing | None, where: str, **guarantees: bool) -> None:
     """Raise `ConfigError` if a method needs more than these guarantees."""
     if method is not None:
@@ -241,8 +225,8 @@ def sharing_elements(build: Build, **guarantees: bool) -> dict[str, rc.ElementSp
     """Return the element for `sharing` or `upload`; raise `ConfigError` if the method does not suit the call."""
     method = read_sharing(build["sharing"], build.get("upload"))
     check_method(method, build.name, **guarantees)
-    on_server = any("on_server" in each.list_stages() for each in build["transforms"])
-    check_exchange(method, on_server, build.get("rule"), make_secure(build.get("secure")))
+    secure = make_secure(build.get("secure"))
+    check_combination(peer_rule=build.get("rule"), transforms=build["transforms"], sharing=method, secure=secure)
     given = build.refer(*(name for name in ("sharing", "upload") if name in build.defaults))
     options = {"given": given.pop("sharing"), **given}
     return {"sharing_method": rc.ElementSpec(factory=make_optional_sharing, options=options)}
