@@ -75,6 +75,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     transform_stages: ClassVar = ("on_server", "on_result")
     _sharing_element = "exchange_sharing"
     averaging = False
+    _merge_error: Exception | None = None
 
     mode: Mode = rc.option("both", "the side that the node takes")
     tries: int = rc.option(4, "how many neighbours are tried in turn when some refuse", minimum=0)
@@ -129,13 +130,24 @@ class ExchangeAggregator(SharingRole, PeerCaller):
             if self.averaging or self.mode == "active" or self.state.params is None:
                 raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
             mine = await self._encode_shared(self.params, self.state.merged) if is_encoded else self.params
-            if not await self._merge_if_valid(rc.caller(), theirs, is_encoded):
-                raise rc.Refused("the model cannot be averaged")
+            try:
+                if not await self._merge_if_valid(rc.caller(), theirs, is_encoded):
+                    raise rc.Refused("the model cannot be averaged")
+            except rc.Refused:
+                raise
+            except Exception as error:  # this node's own; its caller would only skip it, and all would train alone
+                self._merge_error = error
             return mine
 
     @rc.task
     async def average(self) -> bool:
-        """Average with a neighbour that is free; return whether there was one."""
+        """Average with a neighbour that is free; return whether there was one.
+
+        Raises the error of a merge that has failed since the last call, while the node answered a neighbour.
+        """
+        if (error := self._merge_error) is not None:
+            self._merge_error = None
+            raise error
         for attempt in range(self.tries if self.mode != "passive" else 0):
             if not self.neighbours.others:
                 break

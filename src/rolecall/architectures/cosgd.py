@@ -82,6 +82,7 @@ class AuxiliaryVariable(MixingWorker):
     """Holds a model that is mixed, never trained. It may be the workers' only link, so losing it ends the run."""
 
     on_failure = "fail"
+    _is_auxiliary = True
     data: Dataset = rc.element(optional=True)
     transform_stages = ("on_server", "on_result")
 

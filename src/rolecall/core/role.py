@@ -85,6 +85,8 @@ class Role(Configurable, metaclass=ABCMeta):
     lockstep: ClassVar[bool] = True
     movable: ClassVar[bool] = True
     activate_on_call: ClassVar[bool] = False
+    _is_auxiliary: ClassVar[bool] = False
+    """Whether the role only supports others, so that a run in which no other routine has returned is a failure."""
     _host: Host = _Unhosted()
     _check_call: Callable[[RoleId, Signature], None] | None = None
     """If a role has such a method, it sees each of its calls before it is sent, and may refuse it by raising."""

@@ -175,7 +175,7 @@ class Routines:
         if error is None and self._tasks is not None and self._run.policies.restarts(role):
             self._tasks.start_soon(self._finish_main, role, node)
         else:
-            self._run.routine_ended(returned=error is None)
+            self._run.routine_ended(returned=error is None and not self._is_auxiliary(role))
 
     async def _finish_main(self, role: RoleId, node: str) -> None:
         try:
@@ -183,7 +183,10 @@ class Routines:
             if role not in self.supervisor.outages:
                 self._finished.add(role)
         finally:
-            self._run.routine_ended(returned=True)
+            self._run.routine_ended(returned=not self._is_auxiliary(role))
+
+    def _is_auxiliary(self, role: RoleId) -> bool:
+        return role in self._run.roles and self._run.roles[role].role_class._is_auxiliary  # pyright: ignore[reportPrivateUsage]
 
     # ------------------------------------------------------------------------------------------ failures
 
