@@ -374,7 +374,7 @@ def restart_second_node(module, node):
     async def main():
         async with rc.simulation(app, heartbeat_timeout_s=1) as sim:
             while len(COUNTS.get("1", ())) < 4:  # noqa: ASYNC110 - in virtual time
-                await anyio.sleep(0.001)
+                await anyio.sleep(0.05)
             sim.at(anyio.current_time() + 0.001).crash(node, how="reset", for_s=0.01)
             await sim.finished()
 
