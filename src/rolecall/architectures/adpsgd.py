@@ -35,6 +35,7 @@ from rolecall.architectures.base.tolerance import overrides
 from rolecall.architectures.base.transforming import require_transformed
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, with_default
+from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
 from rolecall.learn.sharing import Sharing, SharingState
@@ -237,6 +238,7 @@ class ADPSGDWorker(RejoiningReplica):
 
     async def main(self) -> None:
         await self.aggregator.start(self.model.parameters())
+        has_averaged = self.state.round >= self.rounds  # a finished run has been resumed
         while self.state.round < self.rounds:
             await self.safe_point()
             await self.rejoin_peers()
@@ -246,12 +248,13 @@ class ADPSGDWorker(RejoiningReplica):
             params = await self.aggregator.value()
             averaging = await self.aggregator.average.start()
             trained = await self.run_local_steps(params, self.state.round)
-            await averaging
+            has_averaged |= bool(await averaging)
             self.state.round += 1
             self._require_parts_used(self.state.round)
             self.latest = await self.aggregator.add(params, trained)
             await self.report_round(self.state.round, self.latest)
-        await self.aggregator.average()
+        if not await self.aggregator.average() and not has_averaged:
+            self.log(**{NO_PROGRESS: "no neighbour has answered it"})
         self.latest = await self.aggregator.value()
 
     async def teardown(self) -> None:

@@ -29,6 +29,9 @@ RUN_MODEL: Final = "is_run_model"
 Logged as False with scores that do not rank the run's rounds, and are therefore never the default main metric.
 """
 
+NO_PROGRESS: Final = "no_progress"
+"""Logged, with the reason, at the end of a routine that has skipped every round or has never mixed its model."""
+
 
 def is_negated(name: str) -> bool:
     """Return whether a name such as `neg_log_loss` may have the opposite direction of its ending."""

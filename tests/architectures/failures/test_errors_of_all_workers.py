@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, cosgd, easgd
+from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, edgegossip, epidemic, etree, fedavg, gossip, hfl, ps
 from rolecall.errors import ApplicationFailed
 from rolecall.learn import ClipNorm, Transform
 from tests.architectures.small import MODEL, shares
@@ -28,8 +28,9 @@ class Broken(Transform):
     on_server = on_result = on_client
 
 
-def run(module, **options):
-    return rc.run_sync(module.app(MODEL, shares(4), rounds=8, **options), engine="sim", seed=1)
+def run(module, engine="sim", on_failure=None, **options):
+    app = module.app(MODEL, shares(4), **{"rounds": 8} | options)
+    return rc.run_sync(app, engine=engine, seed=1, on_failure=on_failure)
 
 
 @pytest.mark.parametrize("first_round", [1, 6])
@@ -71,3 +72,74 @@ class Declining(adpsgd.ExchangeAggregator):
 
 def test_a_refused_exchange_is_no_failure():
     assert not run(adpsgd, topology="ring", aggregator=Declining).failures
+
+
+@pytest.mark.parametrize(
+    ("module", "options"),
+    [
+        (gossip, {}),
+        (edgegossip, {}),
+        (epidemic, {"mode": "timeout", "listen_s": 0}),
+        (dpsgd, {"on_failure": "rerun"}),
+        (easgd, {"on_failure": "rerun"}),
+        pytest.param(gossip, {"engine": "processes", "period_s": 0.05}, marks=pytest.mark.integration),
+    ],
+)
+def test_a_last_peer_that_has_trained_alone_is_no_result(module, options):
+    with pytest.raises(ApplicationFailed, match="a typo"):
+        run(module, transforms=Broken("on_server", nodes=(*Broken.nodes, "center")), **options)
+
+
+class Deaf(gossip.PushAggregator):
+    @rc.service(allow="neighbours")
+    async def accept(self, model: gossip.AgedModel) -> None:
+        raise KeyError("a typo")
+
+
+class Mute(adpsgd.ExchangeAggregator):
+    @rc.service(concurrent=True, allow="neighbours")
+    async def exchange(self, theirs: rc.Tensors) -> rc.Tensors:
+        raise KeyError("a typo")
+
+
+@pytest.mark.parametrize(
+    ("module", "options"),
+    [(gossip, {"aggregator": Deaf}), (adpsgd, {"aggregator": Mute}), (adpsgd, {"aggregator": Mute, "bipartite": True})],
+)
+def test_a_run_fails_if_no_peer_accepts_a_model(module, options):
+    with pytest.raises(ApplicationFailed, match=r"node\d/aggregator failed in round \d.*KeyError: 'a typo'") as caught:
+        run(module, topology="ring", **options)
+    assert sum("no_progress" in each.values for each in caught.value.history.metrics) == 4
+
+
+class OwnMean(dpsgd.DPSGDNode):
+    async def combine_models(self, mine, received):
+        return dpsgd.mixed(mine, received)
+
+
+@pytest.mark.parametrize("options", [{}, {"trainer": OwnMean}])
+def test_one_isolated_peer_does_not_fail_the_run(options):
+    history = run(dpsgd, topology="line", transforms=Broken("on_client", nodes=("node2",)), **options)
+    assert [each.role for each in history.failures] == ["node2/worker"]
+    assert {each.role for each in history.metrics if "no_progress" in each.values} <= {"node1/worker"}
+
+
+def test_peers_that_are_only_late_finish_alone():
+    history = run(dpsgd, deadline_s=1e-6, network="4g", rounds=1)
+    assert sum("no_progress" in each.values for each in history.metrics) == 4
+
+
+class BrokenClients(Transform):
+    last_round: int
+
+    def on_client(self, change, context):
+        if context.round <= self.last_round:
+            raise KeyError("a typo")
+        return change
+
+
+@pytest.mark.parametrize("module", [fedavg, ps, etree, hfl])
+def test_a_quorum_of_zero_skips_some_rounds_with_errors_but_not_all(module):
+    assert run(module, quorum=0, transforms=BrokenClients(2)).curve("skipped")
+    with pytest.raises(ApplicationFailed, match="a typo"):
+        run(module, quorum=0, transforms=BrokenClients(1_000))

@@ -63,6 +63,7 @@ class Routines:
         """
         started = calls(self._run.app)
         self._tasks = tasks
+        self._run.observers.append(self._run.outcome.observe)
         self.deployer.open(tasks)
         if self._run.policies.any_restarts:
             self.supervisor.open(tasks)
@@ -102,7 +103,7 @@ class Routines:
                 await self._wait_for_the_lost()
                 await self.snapshots.rewind(call.call, self._places.home(role), outage.restored)
         finally:
-            self._run.routine_ended(returned=returned)
+            self._run.routine_ended(returned=role if returned else None)
 
     async def _wait_for_the_lost(self) -> None:
         """Wait a while for the roles of lost nodes, without which a restarted start call may fail again."""
@@ -175,7 +176,7 @@ class Routines:
         if error is None and self._tasks is not None and self._run.policies.restarts(role):
             self._tasks.start_soon(self._finish_main, role, node)
         else:
-            self._run.routine_ended(returned=error is None and not self._is_auxiliary(role))
+            self._run.routine_ended(returned=role if error is None else None)
 
     async def _finish_main(self, role: RoleId, node: str) -> None:
         try:
@@ -183,17 +184,16 @@ class Routines:
             if role not in self.supervisor.outages:
                 self._finished.add(role)
         finally:
-            self._run.routine_ended(returned=not self._is_auxiliary(role))
-
-    def _is_auxiliary(self, role: RoleId) -> bool:
-        return role in self._run.roles and self._run.roles[role].role_class._is_auxiliary  # pyright: ignore[reportPrivateUsage]
+            self._run.routine_ended(returned=role)
 
     # ------------------------------------------------------------------------------------------ failures
 
     def _fail(self, role: RoleId, phase: str, error: Exception, policy: str | None = None) -> None:
         node, why = self._places.home(role), errors.summary_of(error)
         is_final = isinstance(error, errors.TooFewClients)  # the application has asked to end then
-        if is_final or self.supervisor.take_over(node, [role], "error", why, failure_of(role, phase, error)):
+        failure = failure_of(role, phase, error)
+        self._run.outcome.note_error(failure, why)
+        if is_final or self.supervisor.take_over(node, [role], "error", why, failure):
             self._run.fail(role, node, phase, error, policy)
         else:
             self._run.log("error", role, describe_failure(phase, error))
@@ -201,7 +201,7 @@ class Routines:
 
     def _drop_main(self, role: RoleId) -> None:
         if self._mains.pop(role, None) is not None:
-            self._run.routine_ended(returned=False)
+            self._run.routine_ended()
 
     def lose(self, node: str, why: str, *, is_at_work: bool, level: str) -> None:
         """Judge the loss of a node with its roles."""
@@ -216,7 +216,7 @@ class Routines:
         for role in [role for role, home in self._mains.items() if home == node]:
             del self._mains[role]
             if is_at_work:
-                self._run.routine_ended(returned=False)
+                self._run.routine_ended()
 
     def _end_hung(self, routine: str, why: str, is_last: bool) -> None:
         """End a role that hangs; if the others have finished, the run does without it whatever its policy is."""
@@ -241,4 +241,4 @@ class Routines:
         with contextlib.suppress(errors.RolecallError), anyio.move_on_after(self._members.connections.timeout_s or 1):
             await self._members.ask(node, Agent.end_role, role, "it hangs")
         if had_main:
-            self._run.routine_ended(returned=False)
+            self._run.routine_ended()

@@ -25,6 +25,7 @@ from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, MetricVa
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.admission import PatternAdmission
+from rolecall.engines.conductor.outcome import Outcome
 from rolecall.engines.handle import CONDUCTOR
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import DeployRequest
@@ -143,9 +144,9 @@ class RunState:
         self.any_returned = anyio.Event()
         self.failure: Exception | None = None
         self._last_failure = ""
-        self._tolerated: Exception | None = None
-        self.routines, self._returned = 0, 0
-        """The start calls and main routines that are at work, and how many have returned."""
+        self.outcome = Outcome()
+        self.routines = 0
+        """The number of start calls and main routines that are at work."""
         self.on_routine_ended: Callable[[], None] = lambda: None
         self.failed, self._quiet = anyio.Event(), anyio.Event()
 
@@ -362,7 +363,7 @@ class RunState:
 
     def tolerate(self, failure: Exception) -> None:
         """Note a failure that the run continues after; it is the run's if no routine ever returns."""
-        self._tolerated = self._tolerated or failure
+        self.outcome.tolerated = self.outcome.tolerated or failure
 
     def record_failure(
         self, role: RoleId, node: str, cause: str, action: str, why: str, restarts: int = 0, to: str | None = None
@@ -406,14 +407,14 @@ class RunState:
         """Count main routines of a node that has joined while others were at work."""
         self.routines += routines
 
-    def routine_ended(self, *, returned: bool) -> None:
-        """Count a start call or a main routine that has ended.
+    def routine_ended(self, *, returned: RoleId | None = None) -> None:
+        """Count a start call or a main routine that has ended; `returned` is its role, unless it has failed.
 
-        Where the run ends with the last of them and none has `returned`, it fails with the first tolerated error.
+        Where the run ends with the last of them, it fails if `Outcome` finds that it has no result.
         """
         self.routines -= 1
-        self._returned += returned
-        if returned:
+        if returned is not None and not (returned in self.roles and self.roles[returned].role_class._is_auxiliary):  # pyright: ignore[reportPrivateUsage]
+            self.outcome.returned.add(returned)
             self.any_returned.set()
         self._end_if_quiet()
         self.on_routine_ended()
@@ -429,8 +430,9 @@ class RunState:
 
     def _end_if_quiet(self) -> None:
         if self.routines == 0 and not any(self.recovering.values()):
-            if self._tolerated and not self._returned and not self.stop.is_set() and self.app.until == "all-returned":
-                self.end(self._tolerated)
+            failure = self.outcome.find_failure()
+            if failure is not None and not self.stop.is_set() and self.app.until == "all-returned":
+                self.end(failure)
             self._quiet.set()
 
     # ------------------------------------------------------------------------------------------ the end

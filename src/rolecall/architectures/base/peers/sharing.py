@@ -15,6 +15,7 @@ from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
+from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate
@@ -44,6 +45,8 @@ class SharingRole(Tolerant):
     _sharing_element: ClassVar[str] = "sharing_method"
     _next_sharing_state: SharingState | None = None  # stored at the merge, so that a round counts whole
     _has_merged = False
+    _has_mixed: bool | None = None
+    """Whether any merge has had another peer's model; None before the first, and if an override merges by itself."""
 
     def _get_sharing(self) -> Sharing:
         return cast(Sharing, getattr(self, self._sharing_element))
@@ -104,6 +107,7 @@ class SharingRole(Tolerant):
                 start = own.select({name: name for name in model})  # a sharing method omits frozen tensors
                 received[who] = await transform_change(self, "on_server", model, start, client=who, **known)
         merged = await transform_change(self, "on_result", await merging(self, own, merge, received), own, **known)
+        self._has_mixed = self._has_mixed or bool(received)
         if self._next_sharing_state is not None:
             cast(Any, self).state.sharing_state, self._next_sharing_state = self._next_sharing_state, None
         return merged
@@ -117,6 +121,7 @@ class SharingPeer(SharingRole, Peer):
 
     sharing_method: Sharing | None = rc.element(optional=True)
     uses_sharing = True
+    _has_finished_round = False
 
     async def setup(self) -> None:
         await super().setup()
@@ -125,7 +130,15 @@ class SharingPeer(SharingRole, Peer):
     async def main(self) -> None:
         if self.has_sharing_method:
             await self._start_sharing(self.params)
+        first_round = self.state.round
         await super().main()
+        has_only_skipped = first_round < self.rounds and not self._has_finished_round
+        if self._has_mixed is False or has_only_skipped:
+            self.log(**{NO_PROGRESS: "it has merged no other peer's model"})
+
+    async def finish_round(self, params: Tensors) -> None:
+        self._has_finished_round = True
+        await super().finish_round(params)
 
     @property
     def has_sharing_method(self) -> bool:
