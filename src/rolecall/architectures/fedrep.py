@@ -22,7 +22,7 @@ from rolecall.architectures.fedavg import FEDAVG, assemble_variant
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Objective, ObjectiveContext, PlanStep, TorchModel, Update, personal
-from rolecall.learn.model import split_memory
+from rolecall.learn.model import select_state, split_memory
 
 __all__ = ("FedRepTrainer", "app", "keep_head_personal")
 
@@ -55,16 +55,22 @@ class FedRepTrainer(PersonalTrainer):
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         if not has_personal_layers(self.model):
             raise ConfigError("fedrep", "the model has no head", hint="Name it, as in TorchModel(Net, local='fc.*')")
-        # The head and the body have an optimizer each, and share the rest of the memory.
-        common, of_body = split_memory(self.training.memory)
-        memory = common | self.own.own_memory if self.own.own_memory else common
+        # The head and the body have an optimizer and a `context.state` each, and share the personal layers.
+        layers, of_body = _split_layers(self.training.memory)
+        memory = layers | self.own.own_memory if self.own.own_memory else layers
         found = await self.train_extra(params, step, self.head_epochs, memory, objective=[Freeze(set(params))])
         if await may_keep_memory(self, found, self.round):
-            common, self.own.own_memory = split_memory(found.memory)
-            self.training.memory = common | of_body
+            layers, self.own.own_memory = _split_layers(found.memory)
+            self.training.memory = layers | of_body
         self.extra_objective = Freeze(personal(params, found.memory).keys() - params.keys())
         del found  # a copy of the body, which every client would hold while it waits for a thread
         return await super().fitted(params, step, seed)
+
+
+def _split_layers(memory: Tensors | None) -> tuple[Tensors, Tensors]:
+    """Return the personal layers of a memory, and the rest."""
+    (own, optimizer), state = split_memory(memory), select_state(memory)
+    return own.select({name: name for name in own if name not in state}), optimizer | state
 
 
 def keep_head_personal(model: Any) -> Any:

@@ -2,7 +2,7 @@
 
 The server keeps `clusters` models. Each selected client trains the one with the lowest loss on its training data. The
 paper starts them from different random weights. Here they start equal, so that a pretrained model works too, and ties
-are broken in turn. The model of the run is that of the cluster with the most clients.
+are broken in turn. The model of the run is that of the cluster in which most clients have trained last.
 """
 
 from __future__ import annotations

@@ -335,3 +335,15 @@ def test_the_default_head_of_fedrep_is_a_whole_layer():
 def test_ifca_warns_at_once_if_the_first_round_cannot_fill_its_clusters(fraction, warns, caplog):
     rc.run_sync(ifca.app(NET, DATA, fraction=fraction, rounds=2), seed=SEED)
     assert ("round 1: a cluster has no client" in caplog.text) == warns
+
+
+def counting_loop(net, loader, context):
+    context.state["calls"] = context.state.get("calls", 0) + 1
+    own_loop(net, loader, context)
+    return {"calls": context.state["calls"]}
+
+
+@pytest.mark.parametrize("name", ["ditto", "fedrep"])
+def test_the_personal_phase_has_its_own_state(name):
+    history = run(build(name, TorchModel(make_net, train=counting_loop)))
+    assert history.curve("train_calls") == [(round, round) for round in range(1, 5)]
