@@ -49,7 +49,7 @@ def test_other_shapes_must_be_declared_and_exclude_what_subtracts_the_model(monk
     with pytest.raises(ApplicationFailed, match="cannot be averaged"):
         rc.run_sync(rc.replace(example.build(rounds=1), "server/aggregator", fedavg.Aggregator), engine="sim")
     others = {"upload": "half", "secure": "secagg", "privacy": "local", "transforms": [learn.ClipNorm()]}
-    for word, value in others.items():
+    for word, value in (*others.items(), ("transforms", [learn.SignFlip([1])])):
         with pytest.raises(ConfigError, match=f"{word}: CornerAggregator takes updates of other shapes"):
             fedavg.app(learn.MLP, "digits", aggregator=example.CornerAggregator, **{word: value})
 

@@ -178,7 +178,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
             await merging(self, own, self._merge_shared, own, (), dict[rc.RoleId, Any]())
         if (needed := count_needed_updates(rule) - 1) > len(models):
             why = f"{type(rule).__name__} needs the models of {needed} neighbours, and it has {len(models)}"
-            self._report_unmixed(round, "rule", f"{why}; choose a denser topology")
+            self._report_unmixed(round, "rule", f"{why}; give it more neighbours")
             return await self._merge_received(own, {}, lambda _: own, self.state.round)
 
         def merge(found: Mapping[rc.RoleId, Tensors]) -> Tensors:

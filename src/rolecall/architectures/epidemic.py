@@ -26,6 +26,7 @@ from rolecall.architectures.gossip import AgedModel, GossipNode, PushAggregator
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, check_values, with_default
 from rolecall.core.tensors import Tensors
+from rolecall.learn.merging import count_needed_updates
 
 __all__ = ("EpidemicNode", "ListeningNode", "PeerSampler", "app")
 
@@ -120,6 +121,9 @@ def _assemble(build: Build) -> rc.App:
         fill_defaults(build, listen_s=0.1, deadline_s=5.0)
         related = {"aggregator": {"neighbours": "node*/aggregator"}}
         return assemble_peers(build, related, sharing_elements(build), {"aggregator": build.role("aggregator")})
+    if isinstance(fanout := build["fanout"], int) and fanout < (needed := count_needed_updates(build["rule"]) - 1):
+        problem = f"{type(build['rule']).__name__} needs {needed} neighbours, and fanout is {fanout}"
+        raise ConfigError("rule", problem, hint=f"Give fanout={needed}, or choose another rule")
     sampler = rc.ElementSpec(PeerSampler, options={"mode": mode, "count": "$count", **build.refer("fanout")})
     elements = {**mixing_elements(build, is_static=False), "changing_graph": sampler}
     return assemble_peers(build, {"worker": {"neighbours": rc.Topology("dynamic", of="node*/worker")}}, elements)

@@ -138,6 +138,9 @@ def test_a_node_with_too_few_models_for_its_rule_keeps_its_own(caplog):
     [
         (dpsgd, {"upload": "half", "sharing": "half"}, "another name"),
         (dpsgd, {"rule": Krum(), "topology": "ring"}, "needs 4 neighbours"),
+        (epidemic, {"rule": Krum(), "fanout": 2}, "needs 4 neighbours, and fanout is 2"),
+        (dpsgd, {"rule": WeightedMean("equal"), "secure": "secagg"}, "only their sum"),
+        (dpsgd, {"rule": WeightedMean("equal"), "sharing": "jwins"}, "only parts"),
         (dpsgd, {"rule": WeightedMean()}, "only their models"),
         (dpsgd, {"rule": Median(), "sharing": "jwins"}, "only parts"),
         (dpsgd, {"rule": Median(), "secure": "secagg"}, "only their sum"),

@@ -58,10 +58,11 @@ def with_privacy(app: rc.App, *, secure: AnySecure = None, privacy: AnyPrivacy =
 
 
 def check_parts(app: rc.App, **more: Any) -> None:
-    """Raise `ConfigError` unless the roles of a server, their rule, transforms and codecs, and `more` combine."""
+    """Raise `ConfigError` unless the roles of a server, their rule and codecs, the transforms and `more` combine."""
     parts = dict(more)
     for kind, spec in app.roles["server"].items():
         parts[kind] = combined(role_class(spec), tuple(map(role_class, spec.extensions)))
+    for spec in (spec for specs in app.roles.values() for spec in specs.values()):  # trainers hold transforms too
         for word, slot in {"rule": "rule", "optimizer": "optimizer", "transforms": "update_transforms"}.items():
             if slot in spec.elements and spec.elements[slot].value is not UNSET:
                 parts[word] = spec.elements[slot].value
