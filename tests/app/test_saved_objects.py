@@ -89,7 +89,7 @@ def decay(round, first=0.4, token=None):
 
 
 @pytest.mark.parametrize("module", [fedavg, hfl, dpsgd])
-@pytest.mark.parametrize("lr", [decay, partial(decay, first=0.1)])
+@pytest.mark.parametrize("lr", [decay, partial(decay, first=0.1, token=(2, 3))])
 def test_a_saved_application_keeps_its_schedule(module, lr, tmp_path):
     expected = train(build(module, lr=lr), run_dir=tmp_path / "run")
     assert expected != train(build(module, lr=lr(1)))
@@ -180,6 +180,9 @@ def test_a_saved_setting_that_the_class_no_longer_has_is_refused(tmp_path):
         (fedavg, "optimizer", "fedavgm", "fedavgm(0.5)", "is now FedAvgM(lr=0.5, beta=0.9)"),
         (hfl, "transforms", "sign_flip([1])", "sign_flip([2])", "transforms was SignFlip("),
         (fedbuff, "objective", Decay(), "proximal_term", "objective was Decay and is now ProximalTerm"),
+        (fedavg, "lr", 0.1, decay, "schedule of lr was none and is now decay"),
+        (dpsgd, "lr", partial(decay, first=0.1), 0.1, "was decay(first=0.1) and is now none"),
+        (hfl, "lr", partial(decay, first=0.1), partial(decay, first=0.2, token="hunter2"), "is now decay(first=0.2)"),
         (fedavg, "transforms", Shrink(), Shrink(1.0, "hunter2"), "is now Shrink(factor=0.5)"),
     ],
 )

@@ -192,3 +192,15 @@ def test_objects_of_a_sweep_are_named_by_their_settings():
 def test_a_budget_below_one_round_is_reported(caplog):
     compare(["fedavg"], bytes=100)
     assert "no model was trained within the budget" in caplog.text
+
+
+def decay(round, gamma):
+    return 0.5 * gamma**round
+
+
+def test_schedules_with_other_arguments_are_not_pooled_as_seeds():
+    first, second = (
+        compare([fedsgd], seeds=[seed], rounds=2, vary={"lr": [partial(decay, gamma=gamma)]})
+        for seed, gamma in ((1, 0.1), (2, 0.9))
+    )
+    assert [row["lr"] for row in (first + second).summary()] == ["decay(gamma=0.1)", "decay(gamma=0.9)"]

@@ -67,6 +67,8 @@ class _SettingsPacker(ObjectPacker):
 
 
 def _is_number_or_function(value: Any) -> bool:
+    if type(value) in (list, tuple):  # such as milestones
+        return all(type(each) in (int, float) for each in value)
     return value is None or type(value) in (bool, int, float, partial) or inspect.isfunction(value)
 
 

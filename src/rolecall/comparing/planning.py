@@ -6,6 +6,7 @@ import itertools
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from msgspec import structs
@@ -77,6 +78,10 @@ def describe(value: Any, depth: int = 2) -> str:
         return str(value)
     if hasattr(value, "__name__"):
         return str(value.__name__)
+    if isinstance(value, partial) and depth:
+        named = (f"{name}={describe(each, depth - 1)}" for name, each in value.keywords.items())
+        shown = ", ".join((*(describe(each, depth - 1) for each in value.args), *named))
+        return f"{describe(value.func)}({shown if len(shown) <= 80 else '...'})"
     if is_dataclass(value) and depth and len(repr(value)) > 80:
         values = ((each, getattr(value, each.name)) for each in fields(value) if each.repr)
         given = (

@@ -1,10 +1,11 @@
-"""Describes a run's rule, server optimizer, objective and transforms, so that a resume can say what has changed."""
+"""Describes a run's rule, server optimizer, objective, transforms and schedule, so that a resume can name changes."""
 
 from __future__ import annotations
 
 import inspect
 import re
 from contextlib import suppress
+from functools import partial
 from numbers import Real
 from typing import Any, Final
 
@@ -20,7 +21,7 @@ _KINDS: Final = ("rule", "optimizer", "objective", "transforms")
 
 def describe_parts(app: App) -> dict[str, str]:
     """Return a text for each kind of part in an expanded application."""
-    roles = (role for own in sample_roles(app).values() for role in own.values())
+    roles = [role for own in sample_roles(app).values() for role in own.values()]
     given: dict[str, dict[int, Any]] = {kind: {} for kind in _KINDS}
     for name, spec in (item for role in roles for item in role.elements.items()):
         if (kind := name.rpartition("_")[2]) in given:
@@ -33,7 +34,20 @@ def describe_parts(app: App) -> dict[str, str]:
             parts = [imported(value, kind, tuple(app.import_from)) for value in values.values()]
             texts = {", ".join(map(describe, each if isinstance(each, list | tuple) else [each])) for each in parts}
             found[f"the choice of {kind}"] = " and ".join(sorted(texts)) or "none"
+    with suppress(ConfigError):
+        rates = (imported(role.options.get("lr"), "lr", tuple(app.import_from)) for role in roles)
+        found["the schedule of lr"] = (
+            " and ".join(sorted({_describe_call(lr) for lr in rates if callable(lr)})) or "none"
+        )
     return found
+
+
+def _describe_call(function: object) -> str:
+    """Name a function, with the numbers and functions that a `partial` gives it."""
+    if not isinstance(function, partial):
+        return _name(function) if callable(function) else _show(function, with_texts=False)
+    given = [("", each) for each in function.args] + [(f"{name}=", each) for name, each in function.keywords.items()]
+    return f"{_name(function.func)}({', '.join(name + text for name, each in given if (text := _describe_call(each)))})"
 
 
 def _name(part: object) -> str:
