@@ -182,7 +182,7 @@ def test_a_saved_setting_that_the_class_no_longer_has_is_refused(tmp_path):
         (fedbuff, "objective", Decay(), "proximal_term", "objective was Decay and is now ProximalTerm"),
         (fedavg, "lr", 0.1, decay, "schedule of lr was none and is now decay"),
         (dpsgd, "lr", partial(decay, first=0.1), 0.1, "was decay(first=0.1) and is now none"),
-        (hfl, "lr", partial(decay, first=0.1), partial(decay, first=0.2, token="hunter2"), "is now decay(first=0.2)"),
+        (hfl, "lr", partial(decay, first=0.1), partial(decay, first=0.2, token="hunter2"), "is now decay(first=0.2, #"),
         (fedavg, "transforms", Shrink(), Shrink(1.0, "hunter2"), "is now Shrink(factor=0.5)"),
     ],
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 
 import anyio
@@ -194,13 +195,22 @@ def test_a_budget_below_one_round_is_reported(caplog):
     assert "no model was trained within the budget" in caplog.text
 
 
-def decay(round, gamma):
+def decay(round, gamma=0.5, note=None):
     return 0.5 * gamma**round
 
 
-def test_schedules_with_other_arguments_are_not_pooled_as_seeds():
+@pytest.mark.parametrize(
+    ("name", "values", "label"),
+    [
+        ("gamma", (0.1, 0.9), r"decay\(gamma=0.[19]\)"),
+        ("note", ("hunter2", "other"), r"decay\(#\w{4}\)"),
+        ("note", ([0.125] * 30, [0.375] * 30), r"decay\(#\w{4}\)"),
+    ],
+)
+def test_schedules_with_other_arguments_are_not_pooled_as_seeds(name, values, label):
     first, second = (
-        compare([fedsgd], seeds=[seed], rounds=2, vary={"lr": [partial(decay, gamma=gamma)]})
-        for seed, gamma in ((1, 0.1), (2, 0.9))
+        compare([fedsgd], seeds=[seed], rounds=2, vary={"lr": [partial(decay, **{name: value})]})
+        for seed, value in enumerate(values)
     )
-    assert [row["lr"] for row in (first + second).summary()] == ["decay(gamma=0.1)", "decay(gamma=0.9)"]
+    rows = (first + second).summary()
+    assert len(rows) == 2 and all(re.fullmatch(label, row["lr"]) for row in rows)

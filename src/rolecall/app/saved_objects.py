@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import re
+import zlib
 from functools import partial
+from numbers import Real
 from typing import Any, Final
 
 from rolecall.app import importing
@@ -13,6 +16,7 @@ from rolecall.core.exports import public_path
 from rolecall.wire.serialization.objects import NotPortable, ObjectPacker
 
 _VALUES_LIMIT: Final = 1_000
+_ADDRESS: Final = re.compile(r" at 0x\w+")
 
 
 def pack_small_object(value: Any) -> list[Any] | None:
@@ -21,6 +25,21 @@ def pack_small_object(value: Any) -> list[Any] | None:
         return _pack(value)
     except Exception:  # also of a constructor; a run must not fail because of its record
         return None
+
+
+def describe_function(function: Any) -> str:
+    """Name a function with the arguments of a `partial`; a checksum replaces long ones, and texts such as passwords."""
+    if not isinstance(function, partial):
+        return str(getattr(function, "__name__", type(function).__name__))
+    shown, withheld = list[str](), list[str]()
+    for name, value in [("", each) for each in function.args] + [(f"{k}=", v) for k, v in function.keywords.items()]:
+        is_plain = _is_number_or_function(value) or isinstance(value, Real)
+        if callable(value) or not (is_plain or isinstance(value, str | list | tuple | dict)):
+            shown.append(name + describe_function(value))  # of any other object, its class
+        else:
+            (shown if is_plain and len(str(value)) <= 40 else withheld).append(f"{name}{value}")
+    checksum = [f"#{zlib.crc32(_ADDRESS.sub('', str(withheld)).encode()) % 0x10000:04x}"] if withheld else []
+    return f"{describe_function(function.func)}({', '.join(shown + checksum)})"
 
 
 def _pack(value: Any) -> list[Any]:

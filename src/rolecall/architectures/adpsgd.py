@@ -31,7 +31,7 @@ from rolecall.architectures.base.peers.sharing import (
     check_method,
     sharing_elements,
 )
-from rolecall.architectures.base.tolerance import overrides
+from rolecall.architectures.base.tolerance import ask_optional, overrides
 from rolecall.architectures.base.transforming import require_transformed
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, with_default
@@ -76,7 +76,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     transform_stages: ClassVar = ("on_server", "on_result")
     _sharing_element = "exchange_sharing"
     averaging = False
-    _merge_error: Exception | None = None
+    _has_answered: bool | None = None  # None until it has accepted a request
 
     mode: Mode = rc.option("both", "the side that the node takes")
     tries: int = rc.option(4, "how many neighbours are tried in turn when some refuse", minimum=0)
@@ -110,6 +110,12 @@ class ExchangeAggregator(SharingRole, PeerCaller):
         return self.params
 
     @rc.service
+    async def _is_unmixed(self) -> bool:
+        """Return whether the node has tried exchanges, on either side, and none has succeeded."""
+        has_tried = self.state.asked or self._has_answered is False
+        return bool(has_tried) and not (self.state.averaged or self.state.merged or self._has_answered)
+
+    @rc.service
     async def add(self, before: Tensors, after: Tensors) -> Tensors:
         """Add the change from training, which started from the node's model `before`."""
         async with self.changing:
@@ -130,25 +136,16 @@ class ExchangeAggregator(SharingRole, PeerCaller):
         async with self.changing:
             if self.averaging or self.mode == "active" or self.state.params is None:
                 raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
+            self._has_answered = bool(self._has_answered)
             mine = await self._encode_shared(self.params, self.state.merged) if is_encoded else self.params
-            try:
-                if not await self._merge_if_valid(rc.caller(), theirs, is_encoded):
-                    raise rc.Refused("the model cannot be averaged")
-            except rc.Refused:
-                raise
-            except Exception as error:  # this node's own; its caller would only skip it, and all would train alone
-                self._merge_error = error
+            if not await self._merge_if_valid(rc.caller(), theirs, is_encoded):
+                raise rc.Refused("the model cannot be averaged")
+            self._has_answered = True
             return mine
 
     @rc.task
     async def average(self) -> bool:
-        """Average with a neighbour that is free; return whether there was one.
-
-        Raises the error of a merge that has failed since the last call, while the node answered a neighbour.
-        """
-        if (error := self._merge_error) is not None:
-            self._merge_error = None
-            raise error
+        """Average with a neighbour that is free; return whether there was one."""
         for attempt in range(self.tries if self.mode != "passive" else 0):
             if not self.neighbours.others:
                 break
@@ -238,7 +235,6 @@ class ADPSGDWorker(RejoiningReplica):
 
     async def main(self) -> None:
         await self.aggregator.start(self.model.parameters())
-        has_averaged = self.state.round >= self.rounds  # a finished run has been resumed
         while self.state.round < self.rounds:
             await self.safe_point()
             await self.rejoin_peers()
@@ -248,14 +244,15 @@ class ADPSGDWorker(RejoiningReplica):
             params = await self.aggregator.value()
             averaging = await self.aggregator.average.start()
             trained = await self.run_local_steps(params, self.state.round)
-            has_averaged |= bool(await averaging)
+            await averaging
             self.state.round += 1
             self._require_parts_used(self.state.round)
             self.latest = await self.aggregator.add(params, trained)
             await self.report_round(self.state.round, self.latest)
-        if not await self.aggregator.average() and not has_averaged:
-            self.log(**{NO_PROGRESS: "no neighbour has answered it"})
+        await self.aggregator.average()
         self.latest = await self.aggregator.value()
+        if await ask_optional(lambda: self.aggregator._is_unmixed()):  # pyright: ignore[reportPrivateUsage]
+            self.log(**{NO_PROGRESS: "it has merged no other peer's model"})
 
     async def teardown(self) -> None:
         if self.latest is not None:

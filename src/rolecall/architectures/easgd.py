@@ -20,7 +20,7 @@ from rolecall.architectures.base.training.testers import Tester
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.records import Loggable
-from rolecall.core.scores import RUN_MODEL
+from rolecall.core.scores import NO_PROGRESS, RUN_MODEL
 
 __all__ = ("CenterVariable", "app")
 
@@ -38,7 +38,7 @@ class CenterVariable(cosgd.AuxiliaryVariable):
         is_score = Tester in type(self).__mro__ and (
             "accuracy" in values or "loss" in values or "stopping_score" in values
         )
-        super().log(**values, **({RUN_MODEL: True} if is_score else {}))
+        super().log(**values, **({RUN_MODEL: True} if is_score or NO_PROGRESS in values else {}))
 
     def _count_model_updates(self, round: int) -> int:
         return round // self.tau

@@ -71,6 +71,14 @@ class EpidemicNode(AdaptThenCombine):
         await super().setup()
         if isinstance(self.changing_graph, PeerSampler):
             self.changing_graph.check()
+            self._check_fanout(self.changing_graph)
+
+    def _check_fanout(self, graph: PeerSampler) -> None:
+        """Raise `ConfigError` if the rule can never apply; in the mode `local`, all others may send at once."""
+        most = len(graph.members) - 1 if graph.is_directed else min(graph.fanout, len(graph.members) - 1)
+        if most < (needed := count_needed_updates(self.neighbourhood_rule) - 1):
+            problem = f"{type(self.neighbourhood_rule).__name__} needs {needed} neighbours, and each node has {most}"
+            raise ConfigError("rule", problem, hint="Raise fanout or the number of nodes, or choose another rule")
 
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
         return [1 / (1 + len(degrees))] * (1 + len(degrees))
@@ -121,9 +129,6 @@ def _assemble(build: Build) -> rc.App:
         fill_defaults(build, listen_s=0.1, deadline_s=5.0)
         related = {"aggregator": {"neighbours": "node*/aggregator"}}
         return assemble_peers(build, related, sharing_elements(build), {"aggregator": build.role("aggregator")})
-    if isinstance(fanout := build["fanout"], int) and fanout < (needed := count_needed_updates(build["rule"]) - 1):
-        problem = f"{type(build['rule']).__name__} needs {needed} neighbours, and fanout is {fanout}"
-        raise ConfigError("rule", problem, hint=f"Give fanout={needed}, or choose another rule")
     sampler = rc.ElementSpec(PeerSampler, options={"mode": mode, "count": "$count", **build.refer("fanout")})
     elements = {**mixing_elements(build, is_static=False), "changing_graph": sampler}
     return assemble_peers(build, {"worker": {"neighbours": rc.Topology("dynamic", of="node*/worker")}}, elements)

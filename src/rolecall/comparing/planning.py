@@ -14,6 +14,7 @@ from msgspec import structs
 from rolecall.app import importing
 from rolecall.app.expansion import expand
 from rolecall.app.hardware import allow_no_server, with_hardware
+from rolecall.app.saved_objects import describe_function
 from rolecall.app.spec import App, RoleSpec, with_fields
 from rolecall.architectures.base import ClientTester, Tester
 from rolecall.architectures.base.building.architecture import COMMON_WORDS, RefusedKeyword
@@ -78,10 +79,8 @@ def describe(value: Any, depth: int = 2) -> str:
         return str(value)
     if hasattr(value, "__name__"):
         return str(value.__name__)
-    if isinstance(value, partial) and depth:
-        named = (f"{name}={describe(each, depth - 1)}" for name, each in value.keywords.items())
-        shown = ", ".join((*(describe(each, depth - 1) for each in value.args), *named))
-        return f"{describe(value.func)}({shown if len(shown) <= 80 else '...'})"
+    if isinstance(value, partial):
+        return describe_function(value)
     if is_dataclass(value) and depth and len(repr(value)) > 80:
         values = ((each, getattr(value, each.name)) for each in fields(value) if each.repr)
         given = (

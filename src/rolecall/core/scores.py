@@ -30,7 +30,7 @@ Logged as False with scores that do not rank the run's rounds, and are therefore
 """
 
 NO_PROGRESS: Final = "no_progress"
-"""Logged, with the reason, at the end of a routine that has skipped every round or has never mixed its model."""
+"""Logged, with the reason, at the end of a peer's routine that has never mixed its model."""
 
 
 def is_negated(name: str) -> bool:

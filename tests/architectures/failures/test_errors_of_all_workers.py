@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, edgegossip, epidemic, etree, fedavg, gossip, hfl, ps
+from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, edgegossip, epidemic, fedavg, gossip
 from rolecall.errors import ApplicationFailed
 from rolecall.learn import ClipNorm, Transform
 from tests.architectures.small import MODEL, shares
@@ -47,10 +47,12 @@ def test_easgd_finishes_with_one_worker():
     assert len(history.failures) == 3 and history.states["node3/worker"].round == 8
 
 
+@pytest.mark.parametrize("bipartite", [False, True])
 @pytest.mark.parametrize("stage", ["on_server", "on_result"])
-def test_adpsgd_fails_if_no_node_can_merge(stage):
+def test_adpsgd_fails_if_no_node_can_merge(stage, bipartite):
+    """Training takes time here: a passive node that finishes before its first request cannot know of the mistake."""
     with pytest.raises(ApplicationFailed, match="a typo"):
-        run(adpsgd, topology="ring", transforms=Broken(stage))
+        run(adpsgd, topology="ring", bipartite=bipartite, devices=[0.001] * 4, transforms=Broken(stage))
 
 
 class OwnMerge(adpsgd.ExchangeAggregator):
@@ -66,11 +68,11 @@ def test_adpsgd_fails_if_an_override_bypasses_a_transform():
 class Declining(adpsgd.ExchangeAggregator):
     async def merge(self, other, theirs):
         if not self.averaging and self.id.home == "node1":
-            raise rc.Refused("not now")
+            raise ValueError("not now")
         await super().merge(other, theirs)
 
 
-def test_a_refused_exchange_is_no_failure():
+def test_an_error_while_answering_only_skips_that_exchange():
     assert not run(adpsgd, topology="ring", aggregator=Declining).failures
 
 
@@ -102,10 +104,7 @@ class Mute(adpsgd.ExchangeAggregator):
         raise KeyError("a typo")
 
 
-@pytest.mark.parametrize(
-    ("module", "options"),
-    [(gossip, {"aggregator": Deaf}), (adpsgd, {"aggregator": Mute}), (adpsgd, {"aggregator": Mute, "bipartite": True})],
-)
+@pytest.mark.parametrize(("module", "options"), [(gossip, {"aggregator": Deaf}), (adpsgd, {"aggregator": Mute})])
 def test_a_run_fails_if_no_peer_accepts_a_model(module, options):
     with pytest.raises(ApplicationFailed, match=r"node\d/aggregator failed in round \d.*KeyError: 'a typo'") as caught:
         run(module, topology="ring", **options)
@@ -129,17 +128,53 @@ def test_peers_that_are_only_late_finish_alone():
     assert sum("no_progress" in each.values for each in history.metrics) == 4
 
 
-class BrokenClients(Transform):
-    last_round: int
+class Flaky(Transform):
+    """Fails once on each of some nodes, in one round."""
+
+    round: int
+    nodes: tuple
 
     def on_client(self, change, context):
-        if context.round <= self.last_round:
-            raise KeyError("a typo")
+        if context.round == self.round and context.client in self.nodes and context.client not in FAILED:
+            FAILED.add(context.client)
+            raise OSError("the disk")
         return change
 
 
-@pytest.mark.parametrize("module", [fedavg, ps, etree, hfl])
-def test_a_quorum_of_zero_skips_some_rounds_with_errors_but_not_all(module):
-    assert run(module, quorum=0, transforms=BrokenClients(2)).curve("skipped")
-    with pytest.raises(ApplicationFailed, match="a typo"):
-        run(module, quorum=0, transforms=BrokenClients(1_000))
+FAILED = set()
+
+
+@pytest.mark.parametrize("module", [dpsgd, gossip, adpsgd])
+def test_mixing_before_a_resume_counts(module, tmp_path):
+    FAILED.clear()
+    for rounds in 8, 10:
+        app = module.app(MODEL, shares(2), rounds=rounds, topology="complete", transforms=Flaky(9, ("node1",)))
+        history = rc.run_sync(app, engine="sim", seed=1, checkpoints=tmp_path, resume="last")
+    assert history.resumed_round == 8 and len(history.failures) == 1
+
+
+def test_passive_nodes_have_mixed_by_answering():
+    FAILED.clear()
+    history = run(adpsgd, topology="ring", bipartite=True, transforms=Flaky(7, ("node1", "node3")))
+    assert len(history.failures) == 2 and not any("no_progress" in each.values for each in history.metrics)
+
+
+@pytest.mark.parametrize(
+    ("module", "nodes", "options"),
+    [(dpsgd, 1, {}), (gossip, 1, {}), (adpsgd, 1, {}), (cosgd, 2, {"weights": np.eye(2)})],
+)
+def test_a_peer_without_neighbours_is_meant_to_train_alone(module, nodes, options):
+    FAILED.clear()
+    app = module.app(MODEL, shares(nodes), rounds=8, transforms=Flaky(3, ("node1",)), **options)
+    assert [each.action for each in rc.run_sync(app, engine="sim", on_failure="rerun").failures] == ["rerun"]
+
+
+class Patient(fedavg.Coordinator):
+    async def after_round(self, round, params):
+        self.log(round=round, no_progress=0)
+        await super().after_round(round, params)
+
+
+def test_a_number_named_no_progress_is_the_users_own():
+    FAILED.clear()
+    assert run(fedavg, coordinator=Patient, transforms=Flaky(2, ("client1",))).curve("failures")[1] == (2, 1)

@@ -138,7 +138,6 @@ def test_a_node_with_too_few_models_for_its_rule_keeps_its_own(caplog):
     [
         (dpsgd, {"upload": "half", "sharing": "half"}, "another name"),
         (dpsgd, {"rule": Krum(), "topology": "ring"}, "needs 4 neighbours"),
-        (epidemic, {"rule": Krum(), "fanout": 2}, "needs 4 neighbours, and fanout is 2"),
         (dpsgd, {"rule": WeightedMean("equal"), "secure": "secagg"}, "only their sum"),
         (dpsgd, {"rule": WeightedMean("equal"), "sharing": "jwins"}, "only parts"),
         (dpsgd, {"rule": WeightedMean()}, "only their models"),
@@ -155,6 +154,12 @@ def test_a_node_with_too_few_models_for_its_rule_keeps_its_own(caplog):
 def test_combinations_without_a_meaning_are_refused(module, options, reason):
     with pytest.raises(ConfigError, match=reason):
         build(module, **options)
+
+
+def test_a_rule_that_needs_more_than_the_fanout_is_refused_unless_the_senders_vary():
+    with pytest.raises(ConfigError, match="Krum needs 4 neighbours, and each node has 2"):
+        run(build(epidemic, 6, rule=Krum()), overrides=["fanout=2"])
+    assert np.isfinite(run(build(epidemic, 6, rule=Krum(), fanout=3, mode="local"))).all()
 
 
 class OwnSteps(dpsgd.DPSGDNode):

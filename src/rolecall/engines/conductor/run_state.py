@@ -25,7 +25,7 @@ from rolecall.core.records import Audited, DeadLetter, LogLine, Metric, MetricVa
 from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.admission import PatternAdmission
-from rolecall.engines.conductor.outcome import Outcome
+from rolecall.engines.conductor.outcome import RunOutcome
 from rolecall.engines.handle import CONDUCTOR
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import DeployRequest
@@ -144,7 +144,7 @@ class RunState:
         self.any_returned = anyio.Event()
         self.failure: Exception | None = None
         self._last_failure = ""
-        self.outcome = Outcome()
+        self.outcome = RunOutcome()
         self.routines = 0
         """The number of start calls and main routines that are at work."""
         self.on_routine_ended: Callable[[], None] = lambda: None
@@ -396,7 +396,7 @@ class RunState:
         Raises:
             ConfigError: there are none, and the run would go on until they have returned.
         """
-        self.routines = routines
+        self.routines = self.outcome.routines = routines
         if self.app.until == "all-returned" and routines == 0:
             raise errors.ConfigError(
                 f"app {self.app.name!r}", "nothing is started and no role has a main routine, so it would end at once",
@@ -410,7 +410,7 @@ class RunState:
     def routine_ended(self, *, returned: RoleId | None = None) -> None:
         """Count a start call or a main routine that has ended; `returned` is its role, unless it has failed.
 
-        Where the run ends with the last of them, it fails if `Outcome` finds that it has no result.
+        Where the run ends with the last of them, it fails if `RunOutcome` finds that it has no result.
         """
         self.routines -= 1
         if returned is not None and not (returned in self.roles and self.roles[returned].role_class._is_auxiliary):  # pyright: ignore[reportPrivateUsage]

@@ -5,13 +5,12 @@ from __future__ import annotations
 import inspect
 import re
 from contextlib import suppress
-from functools import partial
 from numbers import Real
 from typing import Any, Final
 
 from rolecall.app.population import sample_roles
 from rolecall.app.portable import imported
-from rolecall.app.saved_objects import pack_small_object
+from rolecall.app.saved_objects import describe_function, pack_small_object
 from rolecall.app.spec import App
 from rolecall.core.errors import ConfigError
 
@@ -37,17 +36,9 @@ def describe_parts(app: App) -> dict[str, str]:
     with suppress(ConfigError):
         rates = (imported(role.options.get("lr"), "lr", tuple(app.import_from)) for role in roles)
         found["the schedule of lr"] = (
-            " and ".join(sorted({_describe_call(lr) for lr in rates if callable(lr)})) or "none"
+            " and ".join(sorted({describe_function(lr) for lr in rates if callable(lr)})) or "none"
         )
     return found
-
-
-def _describe_call(function: object) -> str:
-    """Name a function, with the numbers and functions that a `partial` gives it."""
-    if not isinstance(function, partial):
-        return _name(function) if callable(function) else _show(function, with_texts=False)
-    given = [("", each) for each in function.args] + [(f"{name}=", each) for name, each in function.keywords.items()]
-    return f"{_name(function.func)}({', '.join(name + text for name, each in given if (text := _describe_call(each)))})"
 
 
 def _name(part: object) -> str:

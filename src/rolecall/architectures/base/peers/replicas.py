@@ -44,6 +44,7 @@ class _KeywordFields(msgspec.Struct, kw_only=True):
     downloaded_round: int = 0
     reachable_peers: int = 0
     is_cut_off: bool = False
+    is_unmixed: bool = False
 
 
 class PeerState(_KeywordFields):
@@ -56,6 +57,7 @@ class PeerState(_KeywordFields):
         downloaded_round: the round that the node skips to after downloading the model of a peer that was ahead.
         reachable_peers: how many peers, including itself, it could average with in its last round; 0 if not tracked.
         is_cut_off: whether it ran its last round without most of its peers.
+        is_unmixed: whether it is meant to merge its neighbours' models, and no such merge has been recorded yet.
     """
 
     round: int = 0

@@ -121,7 +121,6 @@ class SharingPeer(SharingRole, Peer):
 
     sharing_method: Sharing | None = rc.element(optional=True)
     uses_sharing = True
-    _has_finished_round = False
 
     async def setup(self) -> None:
         await super().setup()
@@ -130,15 +129,20 @@ class SharingPeer(SharingRole, Peer):
     async def main(self) -> None:
         if self.has_sharing_method:
             await self._start_sharing(self.params)
-        first_round = self.state.round
+        if self.state.round == 0:
+            self.state.is_unmixed = self._should_mix()
         await super().main()
-        has_only_skipped = first_round < self.rounds and not self._has_finished_round
-        if self._has_mixed is False or has_only_skipped:
+        is_known = self._has_mixed is not None or self.state.downloaded_round >= self.rounds > 0
+        if self.state.is_unmixed and is_known and not self._has_mixed:
             self.log(**{NO_PROGRESS: "it has merged no other peer's model"})
 
     async def finish_round(self, params: Tensors) -> None:
-        self._has_finished_round = True
+        self.state.is_unmixed &= not self._has_mixed
         await super().finish_round(params)
+
+    def _should_mix(self) -> bool:
+        """Return whether the peer has neighbours by design; its group lists only those that are alive."""
+        return True
 
     @property
     def has_sharing_method(self) -> bool:

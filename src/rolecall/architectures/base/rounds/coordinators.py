@@ -28,7 +28,6 @@ from rolecall.architectures.base.training.trainers import GradientTrainer, Learn
 from rolecall.architectures.base.transforming import has_transforms
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.randomness import is_packaged
-from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Parametric, Update, WeightedMean
 from rolecall.learn.stopping import StoppingState
@@ -68,8 +67,6 @@ class RoundCoordinator(RoundHooks):
             self.state = msgspec.structs.replace(self.state, round=self.state.round + 1, params=params)
         if self._deferred is not None:
             await self._deferred.finish()
-        if self._empty_rounds >= self.state.round > 0:
-            self.log(**{NO_PROGRESS: "every round was skipped"})
 
     async def _run_round(self, round: int, params: Tensors) -> Tensors:
         """Run a round; packaged extensions wrap this to act outside of all overrides of `round`."""
