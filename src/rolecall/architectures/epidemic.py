@@ -76,8 +76,8 @@ class EpidemicNode(AdaptThenCombine):
     def _check_fanout(self, graph: PeerSampler) -> None:
         """Raise `ConfigError` if the rule can never apply; in the mode `local`, all others may send at once."""
         most = len(graph.members) - 1 if graph.is_directed else min(graph.fanout, len(graph.members) - 1)
-        if most < (needed := count_needed_updates(self.neighbourhood_rule) - 1):
-            problem = f"{type(self.neighbourhood_rule).__name__} needs {needed} neighbours, and each node has {most}"
+        if (rule := self.neighbourhood_rule) is not None and most < (needed := count_needed_updates(rule) - 1):
+            problem = f"{type(rule).__name__} needs {needed} neighbours, and each node has {most}"
             raise ConfigError("rule", problem, hint="Raise fanout or the number of nodes, or choose another rule")
 
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
