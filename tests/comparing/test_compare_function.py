@@ -204,6 +204,8 @@ def decay(round, gamma=0.5, note=None):
     [
         ("gamma", (0.1, 0.9), r"decay\(gamma=0.[19]\)"),
         ("note", ("hunter2", "other"), r"decay\(#\w{4}\)"),
+        ("note", (np.full(2, 0.1), np.full(2, 0.9)), r"decay\(#\w{4}\)"),
+        ("note", (range(2), range(3)), r"decay\(#\w{4}\)"),
         ("note", ([0.125] * 30, [0.375] * 30), r"decay\(#\w{4}\)"),
     ],
 )

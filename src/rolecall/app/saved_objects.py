@@ -28,16 +28,17 @@ def pack_small_object(value: Any) -> list[Any] | None:
 
 
 def describe_function(function: Any) -> str:
-    """Name a function with the arguments of a `partial`; a checksum replaces long ones, and texts such as passwords."""
+    """Name a function with the arguments of a `partial`; a checksum replaces those that may be long or secret."""
     if not isinstance(function, partial):
         return str(getattr(function, "__name__", type(function).__name__))
     shown, withheld = list[str](), list[str]()
     for name, value in [("", each) for each in function.args] + [(f"{k}=", v) for k, v in function.keywords.items()]:
-        is_plain = _is_number_or_function(value) or isinstance(value, Real)
-        if callable(value) or not (is_plain or isinstance(value, str | list | tuple | dict)):
-            shown.append(name + describe_function(value))  # of any other object, its class
+        if isinstance(value, partial) or hasattr(value, "__qualname__"):
+            shown.append(name + describe_function(value))
+        elif (_is_number_or_function(value) or isinstance(value, Real)) and len(str(value)) <= 40:
+            shown.append(f"{name}{value}")
         else:
-            (shown if is_plain and len(str(value)) <= 40 else withheld).append(f"{name}{value}")
+            withheld.append(f"{name}{value!r}")
     checksum = [f"#{zlib.crc32(_ADDRESS.sub('', str(withheld)).encode()) % 0x10000:04x}"] if withheld else []
     return f"{describe_function(function.func)}({', '.join(shown + checksum)})"
 

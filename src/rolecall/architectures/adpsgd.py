@@ -112,6 +112,8 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     @rc.service
     async def _is_unmixed(self) -> bool:
         """Return whether the node has tried exchanges, on either side, and none has succeeded."""
+        if type(self.state) is not ExchangeState:  # a subclass counts in its own way
+            return False
         has_tried = self.state.asked or self._has_answered is False
         return bool(has_tried) and not (self.state.averaged or self.state.merged or self._has_answered)
 

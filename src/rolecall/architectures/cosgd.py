@@ -71,9 +71,6 @@ class MixingWorker(CooperativeWorker, AdaptThenCombine):
     async def mix(self, params: Tensors, round: int) -> Tensors:
         return await self.mix_with_neighbours(params, round)
 
-    def _should_mix(self) -> bool:
-        return self.weights != {}
-
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
         if self.weights is None:
             return super().mixing_weights(degree, degrees)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import msgspec
 import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, edgegossip, epidemic, fedavg, gossip
+from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, edgegossip, epidemic, fedavg, gossip, gossip_pga
 from rolecall.errors import ApplicationFailed
 from rolecall.learn import ClipNorm, Transform
 from tests.architectures.small import MODEL, shares
@@ -178,3 +179,45 @@ class Patient(fedavg.Coordinator):
 def test_a_number_named_no_progress_is_the_users_own():
     FAILED.clear()
     assert run(fedavg, coordinator=Patient, transforms=Flaky(2, ("client1",))).curve("failures")[1] == (2, 1)
+
+
+class OwnGossip(gossip.GossipNode):
+    async def merge(self, params, received):
+        if not received:
+            return await super().merge(params, received)
+        return rc.Tensors.mean([params, *(each.params for each in received.values())])
+
+
+class BareState(msgspec.Struct):
+    params: rc.Tensors | None = None
+
+
+class Still(adpsgd.ExchangeAggregator):
+    state = rc.State(BareState)
+
+    @rc.service
+    async def add(self, before: rc.Tensors, after: rc.Tensors) -> rc.Tensors:
+        self.state.params = after
+        return after
+
+    @rc.task
+    async def average(self) -> bool:
+        return False
+
+
+NO_EDGES = {f"node{number}": [] for number in range(1, 5)}
+
+
+@pytest.mark.parametrize(
+    ("module", "options"),
+    [
+        (gossip, {"trainer": OwnGossip, "devices": [0.001] * 4}),
+        (gossip_pga, {"topology": "star", "period": 4}),
+        (dpsgd, {"topology": NO_EDGES}),
+        (gossip, {"topology": NO_EDGES}),
+        (adpsgd, {"aggregator": Still}),
+    ],
+)
+def test_peers_that_mix_in_another_way_or_by_design_not_at_all_finish(module, options):
+    history = run(module, transforms=Broken("on_client", nodes=("node1",)), **options)
+    assert [each.role for each in history.failures] == ["node1/worker"]

@@ -118,6 +118,13 @@ def may_return(role: rc.Role, who: rc.RoleId) -> bool:
     return network is not None and network.may_return(who)
 
 
+def has_edges(role: rc.Role) -> bool:
+    """Return whether the application gives a role of this node any `neighbours`, alive or not."""
+    node = _get_host(role).node
+    targets = (node.target(name, "neighbours") for name in node.options.role_relationships)
+    return any(target is not None and target.patterns for target in targets)
+
+
 def tolerates_losses(role: rc.Role) -> bool:
     """Return whether a role has a deadline, or a configured policy under which the run survives a loss."""
     return getattr(role, "deadline_s", None) is not None or _get_host(role).hosting.on_failure not in (None, "fail")

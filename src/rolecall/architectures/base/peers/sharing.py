@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, ClassVar, TypeAlias, cast
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.needs import check_combination
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import has_edges, merging
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
+from rolecall.core.randomness import is_packaged
 from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
@@ -46,7 +47,7 @@ class SharingRole(Tolerant):
     _next_sharing_state: SharingState | None = None  # stored at the merge, so that a round counts whole
     _has_merged = False
     _has_mixed: bool | None = None
-    """Whether any merge has had another peer's model; None before the first, and if an override merges by itself."""
+    """Whether any merge has had another peer's model; None before the first."""
 
     def _get_sharing(self) -> Sharing:
         return cast(Sharing, getattr(self, self._sharing_element))
@@ -129,20 +130,24 @@ class SharingPeer(SharingRole, Peer):
     async def main(self) -> None:
         if self.has_sharing_method:
             await self._start_sharing(self.params)
+        if not self._counts_merges:
+            return await super().main()
         if self.state.round == 0:
-            self.state.is_unmixed = self._should_mix()
+            self.state.is_unmixed = has_edges(self)
         await super().main()
-        is_known = self._has_mixed is not None or self.state.downloaded_round >= self.rounds > 0
-        if self.state.is_unmixed and is_known and not self._has_mixed:
+        has_tried = self._has_mixed is not None or self.state.downloaded_round >= self.rounds > 0
+        if self.state.is_unmixed and has_tried:
             self.log(**{NO_PROGRESS: "it has merged no other peer's model"})
 
     async def finish_round(self, params: Tensors) -> None:
-        self.state.is_unmixed &= not self._has_mixed
+        if self._has_mixed and self._counts_merges:
+            self.state.is_unmixed = False
         await super().finish_round(params)
 
-    def _should_mix(self) -> bool:
-        """Return whether the peer has neighbours by design; its group lists only those that are alive."""
-        return True
+    @cached_property
+    def _counts_merges(self) -> bool:
+        """Whether every merge passes `_merge_received`; a class of the user's may have its own, and another state."""
+        return all(is_packaged(base) for base in type(self).__mro__ if issubclass(base, rc.Role))
 
     @property
     def has_sharing_method(self) -> bool:
