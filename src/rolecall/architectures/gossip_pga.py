@@ -56,7 +56,7 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
     state = rc.State(PGAState)
     # In a global average, no node receives single models.
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client",)
-    _counts_merges = False
+    _has_other_averages = True
 
     period: int = rc.option(6, "H, the rounds between two global averages; with `adaptive`, its first value", minimum=1)
     adaptive: bool = rc.option(False, "let the period grow as the training loss falls")

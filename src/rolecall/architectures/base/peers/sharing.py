@@ -122,6 +122,7 @@ class SharingPeer(SharingRole, Peer):
 
     sharing_method: Sharing | None = rc.element(optional=True)
     uses_sharing = True
+    _has_other_averages: ClassVar[bool] = False
 
     async def setup(self) -> None:
         await super().setup()
@@ -147,7 +148,8 @@ class SharingPeer(SharingRole, Peer):
     @cached_property
     def _counts_merges(self) -> bool:
         """Whether every merge passes `_merge_received`; a class of the user's may have its own, and another state."""
-        return all(is_packaged(base) for base in type(self).__mro__ if issubclass(base, rc.Role))
+        bases = (base for base in type(self).__mro__ if issubclass(base, rc.Role))
+        return not self._has_other_averages and all(map(is_packaged, bases))
 
     @property
     def has_sharing_method(self) -> bool:
