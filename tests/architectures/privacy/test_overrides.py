@@ -234,3 +234,14 @@ def test_a_transform_cannot_mix_clients_before_they_are_clipped():
         run(build("central", transforms=[Remembers()]))
     with pytest.raises(ConfigError, match=r"secure: Remembers\.on_server handles the clients' individual updates"):
         build("secure", transforms=[Remembers()])
+
+
+class Preprocessing(fedavg.Trainer):
+    rule: str = rc.element()
+
+
+def test_a_trainers_own_element_is_not_taken_for_the_servers_rule():
+    trainer = rc.RoleSpec(Preprocessing, elements={"rule": rc.ElementSpec(value="standardize")})
+    fedavg.app(rc.learn.LogisticRegression, "digits", trainer=trainer, secure="secagg")
+    with pytest.raises(ConfigError, match="Median needs each client's update"):
+        fedavg.app(rc.learn.LogisticRegression, "digits", trainer=trainer, secure="secagg", rule="median")

@@ -62,10 +62,12 @@ def check_parts(app: rc.App, **more: Any) -> None:
     parts = dict(more)
     for kind, spec in app.roles["server"].items():
         parts[kind] = combined(role_class(spec), tuple(map(role_class, spec.extensions)))
+        for word in "rule", "optimizer":
+            if word in spec.elements and spec.elements[word].value is not UNSET:
+                parts[word] = spec.elements[word].value
     for spec in (spec for specs in app.roles.values() for spec in specs.values()):  # trainers hold transforms too
-        for word, slot in {"rule": "rule", "optimizer": "optimizer", "transforms": "update_transforms"}.items():
-            if slot in spec.elements and spec.elements[slot].value is not UNSET:
-                parts[word] = spec.elements[slot].value
+        if (held := spec.elements.get("update_transforms")) is not None and held.value is not UNSET:
+            parts["transforms"] = held.value
     for word in "upload", "download":
         parts[word] = make_codec(_get_given(app, app.roles["server"]["coordinator"], f"{word}_codec", word))
     check_combination(**parts)
