@@ -21,6 +21,7 @@ from rolecall.core.endpoints import GroupCall
 from rolecall.core.error_summary import summarize_for_others
 from rolecall.core.errors import summary_of, traceback_of
 from rolecall.core.groups import Late, Within
+from rolecall.core.randomness import is_packaged
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Rule, Update, WeightedMean
@@ -339,6 +340,11 @@ async def ask_optional(call: Callable[[], Awaitable[T]]) -> T | None:
 def overrides(role: rc.Role, base: type[rc.Role], names: Iterable[str]) -> bool:
     """Return whether a role, or one of its extensions, replaces any of these methods of a base class."""
     return any(getattr_static(role, name) is not getattr_static(base, name) for name in names)
+
+
+def is_packaged_role(role: rc.Role) -> bool:
+    """Return whether neither the class of a role nor any of its extensions is the user's."""
+    return all(is_packaged(base) for base in type(role).__mro__ if issubclass(base, rc.Role))
 
 
 def _split_by_own_shapes(

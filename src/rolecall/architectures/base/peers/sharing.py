@@ -11,11 +11,10 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.needs import check_combination
 from rolecall.architectures.base.host import has_edges, merging
 from rolecall.architectures.base.peers.peer import Peer
-from rolecall.architectures.base.tolerance import Tolerant
+from rolecall.architectures.base.tolerance import Tolerant, is_packaged_role
 from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
-from rolecall.core.randomness import is_packaged
 from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
@@ -148,8 +147,7 @@ class SharingPeer(SharingRole, Peer):
     @cached_property
     def _counts_merges(self) -> bool:
         """Whether every merge passes `_merge_received`; a class of the user's may have its own, and another state."""
-        bases = (base for base in type(self).__mro__ if issubclass(base, rc.Role))
-        return not self._has_other_averages and all(map(is_packaged, bases))
+        return not self._has_other_averages and is_packaged_role(self)
 
     @property
     def has_sharing_method(self) -> bool:

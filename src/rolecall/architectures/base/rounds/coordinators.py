@@ -23,11 +23,17 @@ from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.host import get_work_ahead_check
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator, GradientAggregator
 from rolecall.architectures.base.rounds.selectors import ClientSelector
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, RoundHooks, Sent, ask_optional, overrides
+from rolecall.architectures.base.tolerance import (
+    UPDATE_HOOKS,
+    RoundHooks,
+    Sent,
+    ask_optional,
+    is_packaged_role,
+    overrides,
+)
 from rolecall.architectures.base.training.trainers import GradientTrainer, Learner, Worker
 from rolecall.architectures.base.transforming import has_transforms
 from rolecall.core.endpoints import GroupCall
-from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Parametric, Update, WeightedMean
 from rolecall.learn.stopping import StoppingState
@@ -78,8 +84,7 @@ class RoundCoordinator(RoundHooks):
 
     def _is_packaged(self) -> bool:
         """Return whether the role has no class of the user's, and none that reads what it logs."""
-        bases = [base for base in type(self).__mro__ if issubclass(base, rc.Role)]
-        return all(map(is_packaged, bases)) and not overrides(self, rc.Role, ("log",))
+        return is_packaged_role(self) and not overrides(self, rc.Role, ("log",))
 
     async def teardown(self) -> None:
         """Load the parameters of the last round into the element `model`, so that they are saved."""
