@@ -48,6 +48,8 @@ def message_of(error: BaseException) -> str:
 
 def summary_of(error: BaseException) -> str:
     """Return the type and the text of an error, whose own `__str__` may fail."""
+    if type(error) is RolecallError:  # its name says nothing, and its text may be the summary of another error
+        return message_of(error)
     return f"{type(error).__name__}: {message_of(error)}"
 
 

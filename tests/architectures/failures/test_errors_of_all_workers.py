@@ -7,7 +7,18 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, edgegossip, epidemic, fedavg, gossip, gossip_pga
+from rolecall.architectures import (
+    adpsgd,
+    cosgd,
+    dpsgd,
+    easgd,
+    edgegossip,
+    epidemic,
+    fedavg,
+    fedbuff,
+    gossip,
+    gossip_pga,
+)
 from rolecall.errors import ApplicationFailed
 from rolecall.learn import ClipNorm, Transform
 from tests.architectures.small import MODEL, shares
@@ -41,6 +52,11 @@ def run(module, engine="sim", on_failure=None, **options):
 def test_an_auxiliary_variable_does_not_finish_a_run_alone(module, options, first_round):
     with pytest.raises(ApplicationFailed, match=r"node\d/worker failed in main: KeyError: 'a typo'"):
         run(module, transforms=Broken("on_client", first_round), **options)
+
+
+def test_a_parameter_server_names_a_common_error_once():
+    with pytest.raises(ApplicationFailed, match=r"and 2 more: KeyError: 'a typo'\. If only some workers fail, lower"):
+        run(fedbuff, buffer_size=2, transforms=Broken("on_client", nodes=[f"client{n}" for n in range(1, 5)]))
 
 
 def test_easgd_finishes_with_one_worker():
