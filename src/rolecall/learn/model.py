@@ -331,7 +331,11 @@ def lr_at(lr: LearningRate, round: int) -> float:
     """Return the learning rate of a round (from 1); raise `ConfigError` if a schedule returns an invalid one."""
     if not callable(lr):
         return lr
-    found: object = lr(round)
+    try:
+        found: object = lr(round)
+    except (TypeError, AttributeError) as error:  # such as a scheduler of torch, which expects an optimizer
+        problem = f"the function raised {type(error).__name__} for round {round}: {error}"
+        raise ConfigError("lr", problem, hint="Give a function that takes the round and returns a number") from error
     if isinstance(found, SupportsFloat) and getattr(found, "ndim", 0) == 0 and 0 <= float(found) < math.inf:
         return float(found)  # numbers of numpy and torch are others
     hint = "Return a non-negative number for each round, counted from 1"

@@ -113,6 +113,11 @@ class Wrong(Transform):
         return change.flat
 
 
+class Halves(Transform):
+    def on_result(self, change, context):
+        return rc.Tensors({name: value.astype(np.float16) for name, value in change.items()})
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -120,6 +125,7 @@ class Wrong(Transform):
         ({"aggregator": Late, "transforms": [ClipNorm(on="result")]}, "bypasses `on_result` of server/aggregator"),
         ({"coordinator": OwnRound, "transforms": [ClipNorm()]}, "bypasses `on_server` of server/coordinator"),
         ({"transforms": [Wrong()]}, "Wrong.on_result returned a ndarray"),
+        ({"transforms": [Halves()]}, r"Halves.on_result: expected .* found .* float16 .* change.like\(vector\)"),
     ],
 )
 def test_a_transform_is_never_dropped(options, message):

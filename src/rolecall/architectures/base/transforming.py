@@ -12,7 +12,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_once
-from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.errors import CallerError, ConfigError, WrongType
 from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
@@ -47,9 +47,7 @@ class Transforming(rc.Extension):
             draw = self.common_rng if is_common else self.rng
             rng = draw(f"transform {label}{model} {stage} {known['client']}", step)
             found: object = getattr(transform, stage)(change, TransformContext(state=state, rng=rng, **known))
-            if not isinstance(found, Tensors):
-                raise CallerError(f"{where} returned a {type(found).__name__}. Return the change as rc.Tensors.")
-            given, change = change, found.of_spec(change.spec, where)
+            given, change = change, _check_result(found, change, where)
             if change is not given and not change.isfinite() and given.isfinite():
                 culprit = type(transform).__name__
             state = {name: value.item() if isinstance(value, np.generic) else value for name, value in state.items()}
@@ -82,6 +80,17 @@ class Transforming(rc.Extension):
             if key.endswith(stage) and (label := key.partition(" ")[0]) not in found:
                 warn_once(self, label, "the saved context.state of %s is not used: transforms= has changed", label)
         return found
+
+
+def _check_result(found: object, given: Tensors, where: str) -> Tensors:
+    """Return a transform's result with the spec of the change that it was given."""
+    hint = "Return rc.Tensors of the same names, shapes and dtypes, as change.like(vector) does."
+    if not isinstance(found, Tensors):
+        raise CallerError(f"{where} returned a {type(found).__name__}. {hint}")
+    try:
+        return found.of_spec(given.spec, where)
+    except WrongType as error:
+        raise CallerError(f"{error} {hint}") from None
 
 
 def _is_finite(value: Tensors | float) -> bool:
