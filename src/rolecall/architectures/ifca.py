@@ -21,7 +21,7 @@ from rolecall.architectures.base.rounds.personal import PersonalCoordinator, Per
 from rolecall.architectures.base.training.testers import PeriodicTests
 from rolecall.architectures.fedavg import FEDAVG, assemble_variant
 from rolecall.core.tensors import Tensors
-from rolecall.learn import PlanStep, Update, personal
+from rolecall.learn import Dataset, PlanStep, Scorable, Update, personal
 from rolecall.learn.merging import count_needed_updates
 
 __all__ = ("ClusterCoordinator", "ClusterTrainer", "app")
@@ -40,13 +40,10 @@ class ClusterTrainer(PersonalTrainer):
     @rc.task
     async def choose(self, models: list[Tensors], preferred: int) -> int:
         """Keep the model with the lowest loss, and return its index; ties go to `preferred` or the next."""
-        mine = (personal(model, self.training.memory) for model in models)
-        losses = [(await self.compute(self.model.evaluate, m, self.data, cost=len(self.data) / 3)).loss for m in mine]
-        if not (known := [index for index, loss in enumerate(losses) if not math.isnan(loss)]):
-            raise rc.errors.CallerError(
-                f"{self.id}: no cluster's model has a loss. It is missing or NaN; check the data."
-            )
-        index = min(known, key=lambda index: (losses[index], (index - preferred) % len(models)))
+        arguments = self.model, self.data, models, self.training.memory, preferred
+        if (index := await self.compute(choose_cluster, *arguments, cost=len(models) * len(self.data) / 3)) is None:
+            problem = "no cluster's model has a loss. It is missing or NaN; check the data."
+            raise rc.errors.CallerError(f"{self.id}: {problem}")
         self.own.params = models[index]
         return index
 
@@ -93,16 +90,21 @@ class ClusterCoordinator(PersonalCoordinator):
             warn_once(self, "empty", text, round, sizes)
         return models[sizes.index(max(sizes))]
 
-    def get_client_model(self, who: rc.RoleId) -> Tensors | None:
-        """Return the model of the cluster in which a client has trained last, if any."""
-        return self.clustering.models[self.clustering.of[who]] if who in self.clustering.of else None
-
     async def _offer(self, clients: rc.Group[ClusterTrainer], round: int) -> rc.Replies[int]:
         models, turns = self.clustering.models, {who: turn for turn, who in enumerate(clients)}
         call = clients.call_each(lambda who: ClusterTrainer.choose.bind(models, turns[who]))
         replies = await self.answers(call, round)
         self.leave_out(replies.failures, round)
         return replies
+
+
+def choose_cluster(
+    model: Scorable, data: Dataset, models: list[Tensors], memory: Tensors | None, preferred: int = 0
+) -> int | None:
+    """Return the index of the model with the lowest loss, given the personal layers in `memory`, or None."""
+    losses = [model.evaluate(personal(each, memory), data).loss for each in models]
+    known = [index for index, loss in enumerate(losses) if not math.isnan(loss)]
+    return min(known, key=lambda index: (losses[index], (index - preferred) % len(models)), default=None)
 
 
 def _move(model: Tensors, origin: Tensors, target: Tensors) -> Tensors:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from itertools import combinations, islice
 from statistics import fmean
 from typing import Any
@@ -128,6 +129,12 @@ def hold_out_everywhere(app: App) -> tuple[App, dict[RoleId, Dataset]]:
         hint = "Give each client an element `data` with at least two samples"
         raise ConfigError(app.name, "no client holds out data to compare the models on", hint=hint)
     return app, held_out
+
+
+def make_data_reader(app: App) -> Callable[[RoleId], Dataset]:
+    """Return a function that builds the element `data` of a role in an expanded application, once for each role."""
+    hostings = _list_hostings(app)
+    return cache(lambda role: _element(hostings[role].elements["data"], "data", app.seed or 0))
 
 
 def find_held_out(app: App, *, is_on_demand: bool) -> dict[RoleId, Dataset]:

@@ -17,7 +17,7 @@ from rolecall.app.structure import calls
 from rolecall.architectures.base import Worker
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator
 from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.ifca import ClusterCoordinator
+from rolecall.architectures.ifca import ClusterCoordinator, choose_cluster
 from rolecall.comparing.points import Point as Point
 from rolecall.comparing.points import PointTester, finite_or_none
 from rolecall.comparing.recording import ComparedRecording
@@ -71,6 +71,7 @@ def measure(
     on_models: Callable[[dict[str, Tensors]], None] | None = None,
     recording: ComparedRecording | None = None,
     held_out: Mapping[RoleId, Dataset] | None = None,
+    read_data: Callable[[RoleId], Dataset] | None = None,
 ) -> Measured:
     """Run an expanded application until it has spent `budget`.
 
@@ -85,6 +86,7 @@ def measure(
         on_models: called with the complete models of the last point, by role.
         recording: where the run is written for the dashboard.
         held_out: the clients' data for `client_NAME` and `pooled_NAME`, if `test` is a dataset.
+        read_data: returns a client's training data, by which it chooses among a server's several models.
 
     Raises:
         ApplicationFailed: a role failed; its error is the cause.
@@ -93,7 +95,7 @@ def measure(
     began = time.perf_counter()
     tests = PointTester(model, test, test_samples, stop_at, on_point, app.main_metric, held_out or {})
     app = with_fields(app, main_metric=None)  # its roles do not test, so they never log it
-    meter = _Meter(app, tests, unit, budget, every, recording)
+    meter = _Meter(app, tests, unit, budget, every, recording, read_data)
     simulate(meter.run, seed=app.seed or 0, threads="inline")
     if on_models is not None:
         held = meter.tested_models.items()
@@ -123,8 +125,11 @@ class _Meter:
         budget: float,
         every: float,
         recording: ComparedRecording | None,
+        read_data: Callable[[RoleId], Dataset] | None,
     ) -> None:
         self._recording = recording
+        self._read_data = read_data
+        self._clusters: list[Tensors] = []  # the models that clients choose from, as they were when `models` were read
         self.models: dict[RoleId, HeldModel] = {}
         self._client_models: dict[RoleId, HeldModel] = {}  # as they were when `models` were read
         self._app = app
@@ -149,7 +154,14 @@ class _Meter:
     @property
     def tested_models(self) -> dict[RoleId, HeldModel]:
         """The models that a point is of."""
-        return self._client_models or self.models
+        return {client: self._choose(client, held) for client, held in self._client_models.items()} or self.models
+
+    def _choose(self, client: RoleId, held: HeldModel) -> HeldModel:
+        """Return a client's model; among clusters it chooses anew for each test, whether or not it has trained."""
+        if not self._clusters or self._read_data is None:
+            return held
+        index = choose_cluster(self._tests.model, self._read_data(client), self._clusters, held.memory)
+        return held if index is None else HeldModel(self._clusters[index], held.memory)
 
     async def run(self) -> None:
         """Run the application until the budget is spent."""
@@ -262,9 +274,11 @@ class _Meter:
             is_free = self._samples == self._cost.samples
             self._awaits_report = is_free and held.params != self.models[instance.id].params
         self.models[instance.id] = held
+        if isinstance(instance.role, ClusterCoordinator):
+            self._clusters = instance.role.clustering.models
         for client in self._client_models:
             if len(self.models) == 1:
-                self._client_models[client] = self._read_client(client, instance, held)
+                self._client_models[client] = self._read_client(client, held)
             elif client.home == instance.id.home:
                 self._client_models[client] = held
         if (round := round_of(state)) is not None:
@@ -290,13 +304,11 @@ class _Meter:
         elif self._unit == "round" and server is None and self._due <= spent < self._budget:
             self._test(spent, is_last=False)
 
-    def _read_client(self, client: RoleId, server: RoleInstance, served: HeldModel) -> HeldModel:
+    def _read_client(self, client: RoleId, served: HeldModel) -> HeldModel:
         """Return the model that a client of a server would use: its own, or the server's with its personal layers."""
         found = next((each for each in self._sim.world.node(client.home).runtime.instances if each.id == client), None)
         state = None if found is None else found.state_value()
-        own = server.role.get_client_model(client) if isinstance(server.role, ClusterCoordinator) else None
-        if own is None and state is not None and getattr(found and found.role, "has_personal_model", False):
-            own = params_of(state)
+        own = params_of(state) if getattr(found and found.role, "has_personal_model", False) else None
         return HeldModel(own or served.params, memory_of(state))
 
     def _end_served_round(self, round: int) -> None:

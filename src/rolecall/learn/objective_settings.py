@@ -10,8 +10,10 @@ from functools import cached_property, partial
 from itertools import zip_longest
 from typing import Any
 
+import msgspec
 import numpy as np
 
+from rolecall.core.annotations import class_hints, type_name
 from rolecall.core.errors import ConfigError
 from rolecall.learn.objectives import Objective
 from rolecall.learn.pytorch.notices import warn_once
@@ -50,12 +52,30 @@ def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
         if not is_cache and _differs(value, fresh.get(name, dataclasses.MISSING)):
             hint = f"Declare it as a field or, if it is a cache, name it _{name}"
             raise ConfigError("objective", f"{cause}, which would lose `{name}`", hint=hint)
-    rebuilt = dataclasses.replace(objective, **settings)
+    rebuilt = dataclasses.replace(
+        objective, **{name: _convert(objective, name, each) for name, each in settings.items()}
+    )
     if name := _find_outdated_field(objective, rebuilt):
         # Not an error, since the user may have given that very value.
         problem = f"`{name}` keeps the value that __post_init__ derives from the former settings"
         warn_once(f"objective: {cause}, but {problem}. Unless you mean that, override it too.")
     return rebuilt
+
+
+def _convert(objective: Any, name: str, value: object) -> object:
+    """Return an override that is text as its field's type; only a current value other than None gives it a type."""
+    if not isinstance(value, str) or getattr(objective, name) is not None:
+        return value
+    try:
+        hint = class_hints(type(objective), name)[0]
+        return msgspec.convert(value, hint, strict=False)
+    except (NameError, TypeError):  # the annotation cannot be resolved, or msgspec does not know it
+        return value
+    except msgspec.ValidationError:
+        if value.lower() == "none":
+            return None
+    where = f"{type(objective).__name__}.{name}"
+    raise ConfigError(where, f"found {value!r}, expected {type_name(hint)}", hint="Correct the override")
 
 
 def _find_outdated_field(old: Any, new: Any) -> str | None:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     import torch
     from torch import nn
 
+    from rolecall.learn.model import TrainingContext
+
 __all__ = ("Objective", "ObjectiveContext", "ProximalTerm")
 
 _METHODS: Final = {
@@ -26,6 +28,7 @@ _METHODS: Final = {
     "adjust_gradients": ("parameters", "context"),
     "on_end": ("net", "context"),
 }
+_SETTINGS: Final = ("round", "lr", "client", "samples", "device")
 
 
 class ObjectiveContext:
@@ -40,36 +43,49 @@ class ObjectiveContext:
         step: the number of optimizer steps that this training has completed.
         targets: in `penalty`, the targets of the batch.
         received_parameters: the values that the exchanged parameters had when training began, by name.
-        state: what the client keeps between rounds: tensors, dicts of tensors, `rc.Tensors` and numbers. All its
-            objectives and its `train=` function share it. It is checkpointed, and never sent to another role.
     """
 
     def __init__(
         self,
+        settings: TrainingContext,
         *,
-        round: int,
-        lr: float,
-        client: str,
         samples: int,
-        device: torch.device,
-        state: dict[str, Any],
         received_parameters: Mapping[str, torch.Tensor],
         changing: Collection[str],
         freeze: Callable[[Mapping[str, torch.Tensor]], nn.Module],
     ) -> None:
         """`freeze` copies the received model with other values for some of the entries that are `changing`."""
-        self.round = round
-        self.lr = lr
-        self.client = client
+        self._settings = settings
+        self.round = settings.round
+        self.lr = settings.lr
+        self.client = settings.client
         self.samples = samples
-        self.device = device
-        self.state = state
+        self.device = settings.device
         self.received_parameters = received_parameters
         self.step = 0
         self.targets: Any = None
         self._changing = changing
         self._freeze = freeze
         self._loaded: dict[str, tuple[object, nn.Module]] = {}
+
+    if not TYPE_CHECKING:  # type checkers would allow any attribute
+
+        def __setattr__(self, name, value):
+            if name in _SETTINGS and name in vars(self):
+                raise CallerError(f"objective: assigning context.{name} has no effect on training. Only read it.")
+            super().__setattr__(name, value)
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """What the client keeps between rounds: tensors, dicts of tensors, `rc.Tensors` and numbers.
+
+        All its objectives and its `train=` function share it. It is checkpointed, and never sent to another role.
+        """
+        return self._settings.state
+
+    @state.setter
+    def state(self, values: dict[str, Any]) -> None:
+        self._settings.state = values
 
     @cached_property
     def received(self) -> nn.Module:

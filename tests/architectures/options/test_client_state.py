@@ -140,3 +140,36 @@ def test_feddyn_keeps_its_sums_when_a_client_migrates_before_its_update_is_merge
             return (await sim.finished()).final
 
     assert rc.simulate(lambda: main(True), seed=1) == rc.simulate(lambda: main(False), seed=1)
+
+
+class Replacing(Objective):
+    def on_end(self, net, context):
+        context.state = {**context.state, "count": context.state.get("count", 0) + 1}
+
+
+@pytest.mark.parametrize(("builder", "has_own_loop"), [(fedavg, False), (fedavg, True), (fedsgd, False)])
+def test_an_assigned_state_is_kept_and_shared(builder, has_own_loop):
+    seen = []
+
+    class Reading(Objective):
+        def on_start(self, net, context):
+            seen.append(dict(context.state))
+
+    def train(net, loader, context):
+        context.state = {**context.state, "loop": context.round}
+        with torch.no_grad():
+            net.bias += 1
+
+    model = TorchModel(nn.Linear(1, 1), loss="mse", train=train if has_own_loop else None)
+    rc.run_sync(builder.app(model, SITES[:1], rounds=3, objective=[Reading(), Replacing()]), engine="sim")
+    assert seen[-1] == {"count": 2} | ({"loop": 2} if has_own_loop else {})
+
+
+def test_an_objective_cannot_assign_a_setting():
+    class Slowing(Objective):
+        def on_start(self, net, context):
+            context.scale = 0.5
+            context.lr *= context.scale
+
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"assigning context\.lr has no effect"):
+        rc.run_sync(build(fedavg, objective=Slowing()), engine="sim")

@@ -162,3 +162,29 @@ def test_an_override_warns_of_a_field_that_was_derived_from_the_old_value(caplog
     assert "`other`" not in caplog.text
     run(Deriving(0.1), "objective.mu=0.5")
     assert caplog.text.count("`other`") == 1
+
+
+class Capped(Objective):
+    limit: float | None = None
+    label: str | None = None
+
+    def on_start(self, net, context):
+        SEEN.append((self.limit, self.label))
+
+
+SEEN = []
+
+
+@pytest.mark.parametrize(
+    ("override", "expected"),
+    [("limit=none", (None, None)), ("limit=inf", (float("inf"), None)), ("label=inf", (None, "inf"))],
+)
+def test_text_is_converted_to_the_type_of_a_field(override, expected):
+    SEEN.clear()
+    run(Capped(), f"objective.{override}")
+    assert set(SEEN) == {expected}
+
+
+def test_text_that_is_no_value_of_the_field_is_refused():
+    with pytest.raises(rc.errors.RolecallError, match=r"Capped.limit: found '0,5', expected float \| None"):
+        run(Capped(), "objective.limit=0,5")

@@ -113,9 +113,9 @@ class Wrong(Transform):
         return change.flat
 
 
-class Halves(Transform):
+class Transposed(Transform):
     def on_result(self, change, context):
-        return rc.Tensors({name: value.astype(np.float16) for name, value in change.items()})
+        return rc.Tensors({name: value.T for name, value in change.items()})
 
 
 @pytest.mark.parametrize(
@@ -125,12 +125,36 @@ class Halves(Transform):
         ({"aggregator": Late, "transforms": [ClipNorm(on="result")]}, "bypasses `on_result` of server/aggregator"),
         ({"coordinator": OwnRound, "transforms": [ClipNorm()]}, "bypasses `on_server` of server/coordinator"),
         ({"transforms": [Wrong()]}, "Wrong.on_result returned a ndarray"),
-        ({"transforms": [Halves()]}, r"Halves.on_result: expected .* found .* float16 .* change.like\(vector\)"),
+        ({"transforms": [Transposed()]}, r"Transposed.on_result: expected .* found .* change.like\(vector\)"),
     ],
 )
 def test_a_transform_is_never_dropped(options, message):
     with pytest.raises(ApplicationFailed, match=message):
         run(build(**options))
+
+
+class HalveLayers(Transform):
+    def on_client(self, change, context):
+        assert np.linalg.norm([np.linalg.norm(value) for value in change.values()]) == pytest.approx(
+            change.norm(), 0.01
+        )
+        return rc.Tensors({name: change[name] * np.float64(0.5) for name in sorted(change)})
+
+
+@pytest.mark.parametrize(
+    "dtypes", [[torch.float32] * 2, [torch.bfloat16] * 2, [torch.bfloat16, torch.float32]], ids=str
+)
+def test_a_transform_computes_on_numbers_and_may_return_other_dtypes(dtypes):
+    class Net(torch.nn.Sequential):
+        def forward(self, x):
+            return self[1](self[0](x.to(dtypes[0])).to(dtypes[1]))
+
+    net = Net(*(torch.nn.Linear(3, 3).to(dtype) for dtype in dtypes))
+    data = [torch.utils.data.TensorDataset(torch.eye(3), torch.arange(3))]
+    own, packaged = (
+        run(fedavg.app(net, data, rounds=2, transforms=each), seed=1).final for each in (HalveLayers(), Scale([1], 0.5))
+    )
+    assert own == packaged != run(fedavg.app(net, data, rounds=2), seed=1).final
 
 
 @pytest.mark.parametrize(

@@ -228,6 +228,20 @@ def test_a_comparison_measures_clusters_and_personal_layers(module, model):
     assert found.points[-1].loss == pytest.approx(run(module.app(model, DATA, **TRAINING)).last("client_loss"))
 
 
+@pytest.mark.parametrize("model", [NET, TorchModel(NET, local="0.*")], ids=["shared", "personal layers"])
+def test_a_comparison_lets_clients_that_were_not_selected_choose_their_cluster(model):
+    data = [
+        ArrayDataset(*make_samples(client, 12, 0), 3, held_out=ArrayDataset(*make_samples(client, 9, 1), 3))
+        for client in range(10)
+    ]
+    options = TRAINING | {"fraction": 0.3}
+    [found] = rc.compare([ifca], model, data, seeds=[SEED], points=4, keep_models=True, **options).runs
+    history = run(ifca.app(model, data, **options))
+    assert [(point.round, point.loss) for point in found.points] == history.curve("client_loss")
+    for role, own in found.models.items():
+        np.testing.assert_equal(dict(own), dict(history.models[role]))
+
+
 def test_a_comparison_of_personal_models_refuses_test_data():
     with pytest.raises(ConfigError, match="held-out data"):
         rc.compare([fedavg, ditto], NET, DATA, test=TEST, rounds=1)

@@ -15,6 +15,7 @@ from rolecall.architectures import fedavg
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.learn import ArrayDataset, TorchModel, TrainingContext, gradient_at, train
 from rolecall.learn.data.items import dataset_of
+from rolecall.learn.pytorch.notices import forget_warnings
 
 from .test_torch_model import blobs, dropping, normalising, plain
 
@@ -264,6 +265,26 @@ def test_what_an_architecture_adds_is_added_once_a_step(own: Any) -> None:
     assert first.update.params.allclose(second.update.params, atol=1e-6)
     assert first.update.extra.allclose(second.update.extra, atol=1e-6)
     assert first.steps == second.steps == 6
+
+
+@pytest.mark.parametrize("by_hand", [0.1, 0])
+@pytest.mark.parametrize("correction", ["mu", "control", None])
+def test_a_layer_that_is_updated_by_hand_and_not_corrected_is_named(correction, by_hand, caplog):
+    def partly_by_hand(module, loader, context):
+        first, *others = module.parameters()
+        optimizer = torch.optim.SGD(others, lr=context.lr)
+        for x, y in loader:
+            module.zero_grad()
+            nn.functional.cross_entropy(module(x), y).backward()
+            optimizer.step()
+            first.data -= by_hand * first.grad
+
+    forget_warnings()
+    model = TorchModel(plain, train=partly_by_hand)
+    params = model.parameters()
+    train(model, params, blobs(), **{"mu": {"mu": 0.5}, "control": {"control": params * 0}, None: {}}[correction])
+    is_named = f"changes {next(iter(params))!r} without an optimizer" in caplog.text
+    assert is_named == bool(correction and by_hand)
 
 
 def test_steps_that_nothing_can_be_added_to_are_an_error() -> None:

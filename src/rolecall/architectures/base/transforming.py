@@ -12,8 +12,10 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_once
-from rolecall.core.errors import CallerError, ConfigError, WrongType
+from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.randomness import is_packaged
 from rolecall.core.role import OptionalState
+from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
 from rolecall.learn.transforms import Stage, Transform, TransformContext
@@ -46,8 +48,8 @@ class Transforming(rc.Extension):
             state: dict[str, Any] = {**kept.tensors.get(key, {}), **kept.numbers.get(key, {})}
             draw = self.common_rng if is_common else self.rng
             rng = draw(f"transform {label}{model} {stage} {known['client']}", step)
-            found: object = getattr(transform, stage)(change, TransformContext(state=state, rng=rng, **known))
-            given, change = change, _check_result(found, change, where)
+            context = TransformContext(state=state, rng=rng, **known)
+            given, change = change, _call_transform(transform, stage, change, context, where)
             if change is not given and not change.isfinite() and given.isfinite():
                 culprit = type(transform).__name__
             state = {name: value.item() if isinstance(value, np.generic) else value for name, value in state.items()}
@@ -82,15 +84,23 @@ class Transforming(rc.Extension):
         return found
 
 
-def _check_result(found: object, given: Tensors, where: str) -> Tensors:
-    """Return a transform's result with the spec of the change that it was given."""
-    hint = "Return rc.Tensors of the same names, shapes and dtypes, as change.like(vector) does."
+def _call_transform(
+    transform: Transform, stage: Stage, change: Tensors, context: TransformContext, where: str
+) -> Tensors:
+    """Return a transform's result with the spec of `change`; `change` itself if it is returned."""
+    # numpy has no bfloat16, so a user's code would read raw bits.
+    given = change if is_packaged(type(transform)) else cast_to_float32(change, "bfloat16")
+    found: object = getattr(transform, stage)(given, context)
+    hint = "Return rc.Tensors of the same names and shapes, as change.like(vector) does."
     if not isinstance(found, Tensors):
         raise CallerError(f"{where} returned a {type(found).__name__}. {hint}")
-    try:
-        return found.of_spec(given.spec, where)
-    except WrongType as error:
-        raise CallerError(f"{error} {hint}") from None
+    if found is given:
+        return change
+    expected, shapes = ({entry.name: list(entry.shape) for entry in each.spec} for each in (change, found))
+    for name in expected | shapes:
+        if (one := expected.get(name)) != (other := shapes.get(name)):
+            raise CallerError(f"{where}: expected {name!r} of shape {one}, found {other}. {hint}")
+    return cast_to_spec(found, change.spec)
 
 
 def _is_finite(value: Tensors | float) -> bool:

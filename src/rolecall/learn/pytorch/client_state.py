@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import reduce
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 import torch
@@ -45,6 +45,8 @@ def pack_state(state: Mapping[str, Any], params: Tensors) -> Tensors:
 
     Roles discard a memory that is not finite. That is only right after training has diverged, which `params` shows.
     """
+    if not isinstance(cast(object, state), Mapping):
+        raise CallerError(f"context.state was set to a {type(state).__name__}. Store it as context.state[name].")
     packed = {key: _pack_value(key, value) for key, value in state.items()}
     for key, value in packed.items():
         if not value.isfinite() and params.isfinite():

@@ -18,6 +18,7 @@ from rolecall.learn.model import TrainingContext
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.lightning import is_lightning_module
 from rolecall.learn.pytorch.module_pool import WorkingCopy
+from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.optimizers import Steering
 from rolecall.learn.pytorch.residence import copy_values
 from rolecall.learn.pytorch.training import set_training_mode
@@ -94,12 +95,24 @@ def trained_by(
         set_training_mode(lent, steering.minimization)
     with steering.of_any_optimizer():
         found = measured_by("train", function, module, loader, context)
-    if steering.steps:
+    unstepped = [name for name in trained if not steering.has_stepped(name)]
+    if steering.steps and not (unstepped and steering.changes_gradients):
         return found
     now, before = name_parameters(module), copy_values(lent.loaded) if before is None else before
-    if any(name not in now or not torch.equal(now[name].to(before[name]), before[name]) for name in trained):
+    changed = (
+        name for name in unstepped if name not in now or not torch.equal(now[name].to(before[name]), before[name])
+    )
+    if (name := next(changed, None)) is not None:
         steering.require_steps()
-    elif context.lr and trained and all(count_writes(now[name]) == version for name, version in writes.items()):
+        if steering.steps:
+            problem = f"train= changes {name!r} without an optimizer, so the algorithm cannot correct its gradient"
+            warn_once(f"TorchModel: {problem}. Step it with one of torch.optim.")
+    elif (
+        not steering.steps
+        and context.lr
+        and trained
+        and all(count_writes(now[name]) == writes[name] for name in trained)
+    ):
         _report_unchanged(steering, context, has_gradients=any(value.grad is not None for value in trained.values()))
     return found
 

@@ -75,12 +75,8 @@ class Minimization:
             received, values = start, copy_values(start)
             shared = {name: values[name].to(value) for name, value in shared.items()}
         self.context = ObjectiveContext(
-            round=settings.round,
-            lr=settings.lr,
-            client=settings.client,
+            settings,
             samples=samples,
-            device=settings.device,
-            state=settings.state,
             received_parameters={name: value.clone() for name, value in shared.items()},
             changing=entries.changing.difference(entries.masks),
             freeze=partial(_freeze, template, net, entries, received, settings.device),

@@ -208,6 +208,15 @@ class Steering:
         """Whether there is a control variate or an objective."""
         return bool(self._added) or self.minimization is not None
 
+    @property
+    def changes_gradients(self) -> bool:
+        """Whether anything is added to the gradients."""
+        return bool(self._added) or (self.minimization is not None and self.minimization.changes_gradients)
+
+    def has_stepped(self, name: str) -> bool:
+        """Return whether an optimizer has made a step for a parameter."""
+        return name in self._made
+
     def finish(self) -> None:
         """Tell the objectives that training has ended."""
         if self.minimization is not None:
@@ -225,7 +234,7 @@ class Steering:
             return
         for name in stepped:
             self._made[name] += 1
-        if self._added or (self.minimization is not None and self.minimization.changes_gradients):
+        if self.changes_gradients:
             self._change_gradients(stepped)
         if self.minimization is not None:
             self.minimization.context.step = self.steps
@@ -294,7 +303,7 @@ class Steering:
 
     def require_steps(self) -> None:
         """Raise `CallerError` where something was to be added to gradients, and no optimizer has made a step."""
-        if not self.steps and (self._added or (self.minimization and self.minimization.changes_gradients)):
+        if not self.steps and self.changes_gradients:
             problem = "train= made no step of a torch optimizer, so the algorithm could not correct its gradients"
             raise CallerError(f"TorchModel: {problem}. Step the given module, not a copy, with one of torch.optim.")
 

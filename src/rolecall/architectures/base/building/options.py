@@ -11,7 +11,7 @@ from rolecall.learn import DEFAULT_BATCH_SIZE
 ROUNDS = option(doc="the number of rounds", minimum=0)
 LR = option(0.1, "the learning rate, or a function of the round, which counts from 1", minimum=0)
 EPOCHS = option(1, "the passes over a client's data in one round or job", minimum=1)
-LOCAL_STEPS = option(None, "the batches in one round or job, instead of `epochs`", minimum=1)
+LOCAL_STEPS = option(None, "the optimizer steps in one round or job, instead of `epochs`", minimum=1)
 BATCH_SIZE = option(DEFAULT_BATCH_SIZE, "by default that of the `DataLoader` that provides the data, or 32", minimum=1)
 KEEP_OPTIMIZER = option(False, "keep each client's optimizer state between rounds instead of resetting it")
 MU = option(0.0, "the weight of the proximal term, which keeps a client near the model that it received", minimum=0)

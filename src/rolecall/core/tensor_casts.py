@@ -1,0 +1,27 @@
+"""Conversion of `Tensors` to other dtypes."""
+
+from __future__ import annotations
+
+from msgspec import structs
+
+from rolecall.core.tensor_buffers import Spec, layout_of, narrow, widen
+from rolecall.core.tensors import Tensors
+
+
+def cast_to_spec(tensors: Tensors, spec: Spec) -> Tensors:
+    """Return tensors in the order and the dtypes of `spec`, which has their names and shapes; no copy if they agree."""
+    if [entry.signature for entry in tensors.spec] == [entry.signature for entry in spec]:
+        return tensors.of_spec(spec, "cast_to_spec")
+    own, layout = {entry.name: entry.dtype for entry in tensors.spec}, layout_of(spec)
+    arrays = {entry.name: narrow(entry.dtype, widen(own[entry.name], tensors[entry.name])) for entry in spec}
+    return Tensors.from_buffers(
+        spec, list(zip(layout.sizes, (each.data for each in layout.filled(arrays)), strict=True))
+    )
+
+
+def cast_to_float32(tensors: Tensors, *dtypes: str) -> Tensors:
+    """Return tensors with those of these dtypes as float32; the same object if there are none."""
+    if not any(entry.dtype in dtypes for entry in tensors.spec):
+        return tensors
+    spec = (structs.replace(entry, dtype="float32") if entry.dtype in dtypes else entry for entry in tensors.spec)
+    return cast_to_spec(tensors, tuple(spec))
