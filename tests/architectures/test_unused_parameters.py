@@ -66,3 +66,10 @@ def test_an_unused_parameter_is_not_decayed(architecture, options):
     app = architecture.app(model, data, test=data[0], rounds=3, batch_size=4, devices=[1, 0.5, 0.3], seed=1, **options)
     final = rc.run_sync(app, engine="sim").final
     assert final["spare"].tolist() == [1, 1] and final["flat"].max() < 1
+
+
+@pytest.mark.parametrize("rule", ["median", "trimmed_mean(0.2)", "krum(1, 2)", "bulyan(1)"])
+def test_a_robust_rule_does_not_decay_an_unused_parameter(rule):
+    model, data = TorchModel(Branches, weight_decay=0.1), [samples(value - 3.0) for value in range(7)]
+    final = rc.run_sync(fedsgd.app(model, data, test=data[0], rounds=2, rule=rule, seed=1), engine="sim").final
+    assert final["spare"].tolist() == [1, 1] and final["flat"].max() < 1

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn import FedAdagrad, FedAdam, FedAvgM, FedYogi, OptimizerState, ServerOptimizer
 
@@ -93,3 +94,18 @@ def test_settings_that_cannot_be() -> None:
         FedYogi(beta1=1)
     with pytest.raises(ConfigError, match=r"FedAdagrad: tau is 0"):
         FedAdagrad(tau=0)
+
+
+@pytest.mark.parametrize("kind", [FedAdagrad, FedAdam, FedYogi])
+@pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
+@pytest.mark.parametrize("is_state_narrow", [False, True], ids=["new", "state of an older checkpoint"])
+def test_moments_of_a_half_precision_model_neither_underflow_nor_stall(kind, dtype, is_state_narrow):
+    def take_last_step(dtype):
+        params, mean = (Tensors.from_flat([TensorSpec("w", dtype, (1,))], [value]) for value in (0, 2**-14))
+        state = OptimizerState(1, params, params) if is_state_narrow else OptimizerState()
+        for _ in range(600):
+            moved, state = kind(0.01, tau=1e-8).step(params, mean, state)
+        assert moved.spec == params.spec
+        return moved.flat[0]
+
+    assert take_last_step(dtype) == pytest.approx(take_last_step("float64"), rel=0.01)

@@ -7,6 +7,7 @@ each client sent, so that neither a restarted client nor a lost update corrupts 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping
 from typing import Unpack
 
@@ -15,6 +16,7 @@ import msgspec
 import rolecall as rc
 from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base import Coordinator, Trainer
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.training.model_needs import CORRECTIONS, ModelNeed
 from rolecall.core.errors import WrongType
@@ -90,8 +92,17 @@ def differences(
     return {who: mean - variates[who].gradient if who in variates else nothing for who in clients}
 
 
+def _assemble(build: Build) -> rc.App:
+    if build["rule"] is not None and getattr(build["rule"], "weighting", None) != "samples":
+        logging.getLogger(__name__).warning(
+            "scaffold: rule= does not apply to the control variates. Their mean by samples enters every client's "
+            "steps, so one faulty client can spoil all. For a robust or unweighted mean, use fedavg or fedprox."
+        )
+    return fedavg.assemble_variant(build)
+
+
 SCAFFOLD = fedavg.FEDAVG.variant(
-    "scaffold", coordinator=ControlledCoordinator, trainer=ControlledTrainer, refuses=fedavg.WITHOUT_PRIVACY
+    "scaffold", _assemble, coordinator=ControlledCoordinator, trainer=ControlledTrainer, refuses=fedavg.WITHOUT_PRIVACY
 )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from msgspec import structs
 
 from rolecall.core.tensor_buffers import Spec, layout_of, narrow, widen
@@ -19,7 +21,7 @@ def cast_to_spec(tensors: Tensors, spec: Spec) -> Tensors:
     )
 
 
-def cast_to_float32(tensors: Tensors, *dtypes: str) -> Tensors:
+def cast_to_float32(tensors: Tensors, dtypes: Collection[str] = ("float16", "bfloat16")) -> Tensors:
     """Return tensors with those of these dtypes as float32; the same object if there are none."""
     if not any(entry.dtype in dtypes for entry in tensors.spec):
         return tensors

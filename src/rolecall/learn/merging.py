@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, Protocol, SupportsFloat, TypeAlias, TypeVar, runtime_checkable
 
 import msgspec
@@ -15,6 +15,7 @@ from msgspec import structs
 from rolecall.core.annotations import type_name
 from rolecall.core.errors import CallerError, ConfigError, WrongType, nearest
 from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import mean_metrics, metrics_fault
 from rolecall.learn.model import Gradient, Update
@@ -270,7 +271,7 @@ class Bulyan:
             scores = _sum_nearest(squares[np.ix_(left, left)], max(1, len(left) - self.faulty - 2))
             picked.append(models[left.pop(int(np.argmin(scores)))])
         buffers = median([model.only("statistics", "counter") for model in models])
-        return Tensors.reduce(picked, self._average_near_median).replace(buffers)
+        return _reduce(picked, self._average_near_median).replace(buffers)
 
     def _average_near_median(self, rows: Array) -> Array:
         nearest_first = np.argsort(np.abs(rows - np.median(rows, axis=0)), axis=0, kind="stable")
@@ -320,7 +321,7 @@ def adapt_rule(rule: Rule, count: int, expected: int) -> Rule | None:
 
 def median(models: Sequence[Tensors]) -> Tensors:
     """Return the median of every value; of an even number of models, the mean of the middle two."""
-    return Tensors.reduce(models, lambda rows: np.median(rows, axis=0))
+    return _reduce(models, lambda rows: np.median(rows, axis=0))
 
 
 def trimmed_mean(models: Sequence[Tensors], share: float) -> Tensors:
@@ -329,7 +330,19 @@ def trimmed_mean(models: Sequence[Tensors], share: float) -> Tensors:
     For a share above 0 that is one at least, of three and more.
     """
     cut = _count_trimmed(len(models), share)
-    return Tensors.reduce(models, lambda rows: np.sort(rows, axis=0)[cut : len(rows) - cut].mean(axis=0))
+    return _reduce(models, lambda rows: np.sort(rows, axis=0)[cut : len(rows) - cut].mean(axis=0))
+
+
+def _reduce(models: Sequence[Tensors], average: Callable[[Array], Array]) -> Tensors:
+    """Like `Tensors.reduce`, but keep the -0.0 that marks an unused parameter's gradient; numpy's means drop it."""
+
+    def average_with_sign(rows: Array) -> Array:
+        found = np.array(average(rows))
+        zeros = np.flatnonzero(found == 0)
+        found[zeros[np.signbit(rows[:, zeros]).all(axis=0)]] = -0.0
+        return found
+
+    return Tensors.reduce(models, average_with_sign)
 
 
 def _count_trimmed(count: int, share: float) -> int:
@@ -435,14 +448,15 @@ class _Adaptive(_Optimizer):
         self.lr, self.beta1, self.beta2, self.tau = lr, beta1, beta2, tau
 
     def _step(self, params: Tensors, mean: Tensors, state: OptimizerState) -> tuple[Tensors, OptimizerState]:
-        change = mean - params
+        wide = cast_to_float32(params)  # in half precision, the second moment underflows or stalls
+        change = cast_to_spec(mean, wide.spec) - wide
         momentum = change * (1 - self.beta1)
         if state.momentum is not None:
-            momentum = state.momentum * self.beta1 + momentum
-        before = state.second or params * 0.0 + self.tau**2
+            momentum = cast_to_float32(state.momentum) * self.beta1 + momentum
+        before = cast_to_float32(state.second) if state.second else wide * 0.0 + self.tau**2
         second = Tensors.reduce([before, change], self._second)
-        moved = Tensors.reduce([params, momentum, second], self._moved)
-        return moved, OptimizerState(state.steps + 1, momentum, second)
+        moved = Tensors.reduce([wide, momentum, second], self._moved)
+        return cast_to_spec(moved, params.spec), OptimizerState(state.steps + 1, momentum, second)
 
     def _moved(self, rows: Array) -> Array:
         params, momentum, second = rows

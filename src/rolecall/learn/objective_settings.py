@@ -66,16 +66,16 @@ def _convert(objective: Any, name: str, value: object) -> object:
     """Return an override that is text as its field's type; only a current value other than None gives it a type."""
     if not isinstance(value, str) or getattr(objective, name) is not None:
         return value
-    try:
-        hint = class_hints(type(objective), name)[0]
-        return msgspec.convert(value, hint, strict=False)
-    except (NameError, TypeError):  # the annotation cannot be resolved, or msgspec does not know it
-        return value
-    except msgspec.ValidationError:
-        if value.lower() == "none":
-            return None
-    where = f"{type(objective).__name__}.{name}"
-    raise ConfigError(where, f"found {value!r}, expected {type_name(hint)}", hint="Correct the override")
+    with suppress(NameError, TypeError):  # the annotation cannot be resolved, or msgspec does not know it
+        declared = class_hints(type(objective), name)[0]
+        try:
+            return msgspec.convert(value, declared, strict=False)
+        except msgspec.ValidationError:
+            if value.lower() == "none":
+                return None
+            where = f"{type(objective).__name__}.{name}"
+            raise ConfigError(where, f"found {value!r}, expected {type_name(declared)}") from None
+    return value
 
 
 def _find_outdated_field(old: Any, new: Any) -> str | None:

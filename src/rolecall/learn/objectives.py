@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
 from inspect import get_annotations, ismethod
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError
@@ -17,8 +17,6 @@ from rolecall.learn.fields import WithFields
 if TYPE_CHECKING:
     import torch
     from torch import nn
-
-    from rolecall.learn.model import TrainingContext
 
 __all__ = ("Objective", "ObjectiveContext", "ProximalTerm")
 
@@ -47,7 +45,7 @@ class ObjectiveContext:
 
     def __init__(
         self,
-        settings: TrainingContext,
+        settings: Any,  # a TrainingContext, whose module imports this one
         *,
         samples: int,
         received_parameters: Mapping[str, torch.Tensor],
@@ -81,7 +79,7 @@ class ObjectiveContext:
 
         All its objectives and its `train=` function share it. It is checkpointed, and never sent to another role.
         """
-        return self._settings.state
+        return cast("dict[str, Any]", self._settings.state)
 
     @state.setter
     def state(self, values: dict[str, Any]) -> None:

@@ -131,6 +131,26 @@ def test_an_asynchronous_run_that_has_stopped_stays_stopped(name, tmp_path):
         assert again.states[role].round == round
 
 
+@pytest.mark.parametrize("first_rounds", [2, 4])
+@pytest.mark.parametrize("module", [fedavg, dpsgd])
+def test_the_extra_test_of_a_last_round_does_not_count_in_an_extended_run(module, first_rounds, tmp_path):
+    class Falling(RoundHooks):
+        async def after_round(self, round, params):
+            await super().after_round(round, params)
+            self.log(round=round, own_loss=-min(round, 9))
+
+    def run(rounds, **options):
+        stopping = EarlyStopping(1, "own_loss", min_delta=2.5)
+        app = module.app(MODEL, shares(2), rounds=rounds, test_every=3, early_stopping=stopping)
+        place, kind = ("*/coordinator", fedavg.Coordinator) if module is fedavg else ("*/worker", dpsgd.DPSGDNode)
+        app = rc.replace(app, place, rc.RoleSpec(kind, extensions=[Falling]))
+        return rc.run_sync(app, engine="sim", seed=1, **options)
+
+    assert not any("stopped_early" in each.values for each in run(first_rounds, checkpoints=tmp_path).metrics)
+    extended, whole = run(30, resume=tmp_path), run(30)
+    assert extended.digest == whole.digest and whole.curve("own_loss")[-1][0] == 12
+
+
 def test_a_run_without_early_stopping_resumes_with_it(tmp_path):
     rc.run_sync(dpsgd.app(MODEL, shares(2), rounds=2, test_every=1, lr=0.0), checkpoints=tmp_path)
     history = rc.run_sync(dpsgd.app(MODEL, shares(2), test_every=1, lr=0.0, early_stopping=2), resume=tmp_path)

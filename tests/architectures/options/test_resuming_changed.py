@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 import rolecall as rc
 from rolecall.architectures import allreduce, dpsgd, fedasync, fedavg, fedbuff, gossip, hfl, prsgd, scaffold
 from rolecall.errors import ConfigError, RolecallError
-from rolecall.learn import FedAvgM, TorchModel
+from rolecall.learn import FedAvgM, Objective, TorchModel
 
 X = torch.linspace(-1, 1, 16).reshape(8, 2)
 SITES = [TensorDataset(X, slope * X + 1) for slope in (3.0, -1.0, 1.0, 0.5)]
@@ -192,6 +192,20 @@ def test_a_download_codec_that_returns_starts_from_the_present_model(between, tm
         return runs[-1].final.digest()
 
     assert run("a", "topk(0.1)", between, "topk(0.1)") == run("b", "none", between, "none")
+
+
+@pytest.mark.parametrize(("first", "second"), [("ef(qsgd(4))", "ef(qsgd(16))"), ("stc(0.05)", "ef(topk(0.05))")])
+def test_clients_start_from_one_model_after_the_download_codec_has_changed(first, second, tmp_path):
+    starts = {}
+
+    class Recording(Objective):
+        def on_start(self, net, context):
+            starts.setdefault(context.round, []).append(rc.Tensors(net.state_dict()).digest())
+
+    model = TorchModel(nn.Sequential(nn.Linear(2, 100), nn.Tanh(), nn.Linear(100, 2)), loss="mse")
+    for rounds, codec in (4, first), (8, second):
+        train(fedavg, tmp_path, rounds, model, download=codec, fraction=0.5, lr=0.01, objective=Recording())
+    assert [(len(each), len(set(each))) for each in starts.values()] == [(2, 1)] * 8
 
 
 def test_peers_that_resume_without_their_secure_sum_are_warned(tmp_path, caplog):

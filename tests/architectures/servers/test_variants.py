@@ -13,7 +13,18 @@ import rolecall as rc
 from rolecall.architectures import diloco, etree, fedavg, fednova, fedprox, fedsgd, hfl, qfedavg, scaffold
 from rolecall.architectures.base import DataReporter, EpochsByData, PerClientSettings, PlannedTrainer
 from rolecall.core.errors import ConfigError
-from rolecall.learn import ClipNorm, FedAvgM, Median, Objective, Scale, TorchModel, Transform, Update
+from rolecall.learn import (
+    ArrayDataset,
+    ClipNorm,
+    FedAvgM,
+    Median,
+    Objective,
+    Scale,
+    TorchModel,
+    Transform,
+    Update,
+    WeightedMean,
+)
 from tests.architectures.references import serial
 from tests.architectures.small import MODEL, SEED, own_loop, regression, shares, start
 
@@ -243,3 +254,24 @@ def test_a_tree_treats_clients_in_its_lowest_layer_and_the_result_at_its_top(
         momentum = 0.5 * momentum + (np.average(models, 0, weights) - params) * 0.8**round
         params = params + momentum
     assert_final(history, params)
+
+
+def test_diloco_weights_clients_by_their_data_if_the_rule_says_so():
+    data = [
+        ArrayDataset(np.full((count, 2), index + 1.0), np.full(count, index), 2) for index, count in enumerate((4, 12))
+    ]
+    model = TorchModel(torch.nn.Linear(2, 2).double(), optimizer="sgd")
+
+    def train(clients, **options):
+        options |= {"local_steps": 2, "batch_size": 2, "lr": 0.1, "outer_lr": 1.0, "outer_momentum": 0.0}
+        return rc.run_sync(diloco.app(model, clients, test=data[0], rounds=1, **options), engine="sim").final.flat
+
+    expected = (train(data[:1]) + 3 * train(data[1:])) / 4
+    np.testing.assert_allclose(train(data, rule=WeightedMean("samples")), expected)
+
+
+@pytest.mark.parametrize("rule", [None, WeightedMean("samples"), WeightedMean("equal"), "median"])
+def test_scaffold_warns_that_a_rule_does_not_cover_its_control_variates(rule, caplog):
+    build(scaffold, rule=rule)
+    is_other = rule is not None and getattr(rule, "weighting", None) != "samples"
+    assert ("does not apply to the control variates" in caplog.text) == is_other

@@ -9,6 +9,7 @@ from typing import Final
 
 import anyio
 import msgspec
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.peers.replicas import PeerState, Replica
@@ -57,7 +58,7 @@ class _Stopper(rc.Extension, Tolerant):
     def _values_of(self, round: int) -> Mapping[str, float]:
         return self._logged[1] if self._logged[0] == round else {}
 
-    def _judge(self, round: int, values: Mapping[str, float]) -> None:
+    def _judge(self, round: int, values: Mapping[str, float], interval: int | None) -> None:
         """Count a tested round, and log its score, by which the best model is chosen too."""
         stopping = self._role_state.stopping
         metric, score = self.early_stopping.score(values) or (None, math.nan)
@@ -65,7 +66,8 @@ class _Stopper(rc.Extension, Tolerant):
             text = "early stopping selects by the test data; to select by held-out data, give metric='client_%s'"
             self.logger.warning(text, metric)
         if stopping is None or (stopping.round < round and not self.early_stopping.should_stop(stopping)):
-            stopping = self._count_test(stopping, round, values)
+            is_extra = round == self.rounds and round % (interval or 1) != 0
+            stopping = self._count_test(stopping, round, values, is_extra)
             self._apply(stopping)
             if self.early_stopping.should_stop(stopping):
                 self.log(round=round, stopped_early=True)
@@ -73,11 +75,18 @@ class _Stopper(rc.Extension, Tolerant):
                 self.logger.info(text, round, stopping.metric, stopping.best_round)
         self.log(round=round, stopping_score=score if metric == stopping.metric else math.nan)
 
-    def _count_test(self, before: StoppingState | None, round: int, values: Mapping[str, float]) -> StoppingState:
-        """Return the count after a test; one of a model that has not been updated uses up no patience."""
+    def _count_test(
+        self, before: StoppingState | None, round: int, values: Mapping[str, float], is_extra: bool
+    ) -> StoppingState:
+        """Return the count after a test; one of a model that has not been updated uses up no patience.
+
+        A test that `is_extra` is only due since its round is the last. It must not count if the run is extended.
+        """
         after, version = self.early_stopping.update(before, round, values), self._count_model_updates(round)
+        if is_extra:
+            return structs.replace(before, round=round) if before else structs.replace(after, best=-math.inf)
         waited = min(after.waited, before.waited) if before is not None and before.version == version else after.waited
-        return msgspec.structs.replace(after, waited=waited, version=version)
+        return structs.replace(after, waited=waited, version=version)
 
     def _apply(self, stopping: StoppingState | None) -> None:
         """Keep a count that is newer than the role's, and end the rounds if the patience has run out."""
@@ -95,7 +104,7 @@ class EarlyStopper(_Stopper, RoundCoordinator):
     async def round(self, round: int, params: Tensors) -> Tensors:
         params = await super().round(round, params)  # type: ignore[safe-super]
         if not isinstance(self, PeriodicTests) or self.is_test_due(round):
-            self._judge(round, self._values_of(round))
+            self._judge(round, self._values_of(round), getattr(self, "test_interval", None))
         return params
 
 
@@ -191,7 +200,7 @@ class PeerEarlyStopper(_Stopper, Replica):
             return True  # the first nodes to arrive may be better than the mean will be for long
         values = _mean_values([status.values for status in statuses])
         is_result = getattr(self, "holds_run_model", False)
-        self._judge(round, {**values, **self._tested[1]} if is_result else values)
+        self._judge(round, {**values, **self._tested[1]} if is_result else values, self.test_every)
         return True
 
 

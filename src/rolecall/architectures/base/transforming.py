@@ -89,7 +89,7 @@ def _call_transform(
 ) -> Tensors:
     """Return a transform's result with the spec of `change`; `change` itself if it is returned."""
     # numpy has no bfloat16, so a user's code would read raw bits.
-    given = change if is_packaged(type(transform)) else cast_to_float32(change, "bfloat16")
+    given = change if is_packaged(type(transform)) else cast_to_float32(change, ["bfloat16"])
     found: object = getattr(transform, stage)(given, context)
     hint = "Return rc.Tensors of the same names and shapes, as change.like(vector) does."
     if not isinstance(found, Tensors):

@@ -240,9 +240,7 @@ class Trainer(Learner, LocalTester):
         found = await self._train_model(self.model, params, step, seed, self.training.memory)
         if await may_keep_memory(self, found, self.round):
             self.training.memory = found.memory or None
-        if self._given_local_steps is None:
-            return found.update
-        return msgspec.structs.replace(found.update, samples=len(self.data))  # its weight in a mean, as with epochs
+        return found.update
 
     async def _train_model(
         self, model: learn.Model, params: Tensors, step: learn.PlanStep, seed: int, memory: Tensors | None
@@ -268,7 +266,10 @@ class Trainer(Learner, LocalTester):
         )
         self.steps_made, self._layer_steps = found.steps, found.layer_steps
         self._samples_read = None if count is None else found.update.samples
-        return found
+        if count is None:
+            return found
+        update = msgspec.structs.replace(found.update, samples=len(self.data))  # its weight in a mean, as with epochs
+        return msgspec.structs.replace(found, update=update)
 
 
 # ----------------------------------------------------------------------------------------------------------- gradients
