@@ -96,16 +96,24 @@ def test_settings_that_cannot_be() -> None:
         FedAdagrad(tau=0)
 
 
-@pytest.mark.parametrize("kind", [FedAdagrad, FedAdam, FedYogi])
+@pytest.mark.parametrize("kind", [FedAdagrad, FedAdam, FedYogi, FedAvgM])
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
 @pytest.mark.parametrize("is_state_narrow", [False, True], ids=["new", "state of an older checkpoint"])
 def test_moments_of_a_half_precision_model_neither_underflow_nor_stall(kind, dtype, is_state_narrow):
+    optimizer = FedAvgM(beta=0.99) if kind is FedAvgM else kind(0.01, tau=1e-8)
+
     def take_last_step(dtype):
         params, mean = (Tensors.from_flat([TensorSpec("w", dtype, (1,))], [value]) for value in (0, 2**-14))
         state = OptimizerState(1, params, params) if is_state_narrow else OptimizerState()
         for _ in range(600):
-            moved, state = kind(0.01, tau=1e-8).step(params, mean, state)
+            moved, state = optimizer.step(params, mean, state)
         assert moved.spec == params.spec
         return moved.flat[0]
 
     assert take_last_step(dtype) == pytest.approx(take_last_step("float64"), rel=0.01)
+
+
+def test_optimizers_of_a_half_precision_model_share_their_state():
+    params, mean = (Tensors.from_flat([TensorSpec("w", "bfloat16", (1,))], [value]) for value in (0, 1))
+    _, state = FedAdam(beta1=0.5).step(params, mean, OptimizerState())
+    assert FedAvgM(beta=0.5).step(params, mean, state)[0].flat.tolist() == [1.25]

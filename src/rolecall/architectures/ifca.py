@@ -90,6 +90,10 @@ class ClusterCoordinator(PersonalCoordinator):
             warn_once(self, "empty", text, round, sizes)
         return models[sizes.index(max(sizes))]
 
+    def get_client_model(self, who: rc.RoleId) -> Tensors | None:
+        """Return the model of the cluster in which a client has trained last, if any."""
+        return self.clustering.models[self.clustering.of[who]] if who in self.clustering.of else None
+
     async def _offer(self, clients: rc.Group[ClusterTrainer], round: int) -> rc.Replies[int]:
         models, turns = self.clustering.models, {who: turn for turn, who in enumerate(clients)}
         call = clients.call_each(lambda who: ClusterTrainer.choose.bind(models, turns[who]))

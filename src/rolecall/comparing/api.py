@@ -25,7 +25,7 @@ from rolecall.comparing.measuring import (
     has_personal_clients,
     has_test_data,
     hold_out_everywhere,
-    make_data_reader,
+    make_cluster_reader,
 )
 from rolecall.comparing.meter import BudgetUnit, Measured, Point, measure
 from rolecall.comparing.planning import (
@@ -254,7 +254,9 @@ def measure_application(
         model = made_model(element.value) if make is None else make(**element.options)
     if on_clients:
         app, held_out = hold_out_everywhere(remove_testers(app))
-        return measure(app, model=model, test=held_out, read_data=make_data_reader(app), on_point=on_point, **measuring)
+        return measure(
+            app, model=model, test=held_out, read_data=make_cluster_reader(app), on_point=on_point, **measuring
+        )
     given = work.options.get("test")
     test = build_element(hostings, "test_data", seed)
     if test is None and given is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
+from inspect import getattr_static
 from itertools import combinations, islice
 from statistics import fmean
 from typing import Any
@@ -16,6 +17,7 @@ from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import App, ElementSpec
 from rolecall.architectures.base import ClientTester, HeldOutTester
 from rolecall.architectures.base.families.elements import has_personal_layers, validated_shard
+from rolecall.architectures.ifca import ClusterTrainer
 from rolecall.comparing.meter import Measured as Measured
 from rolecall.comparing.meter import Point as Point
 from rolecall.comparing.meter import measure as measure
@@ -131,9 +133,12 @@ def hold_out_everywhere(app: App) -> tuple[App, dict[RoleId, Dataset]]:
     return app, held_out
 
 
-def make_data_reader(app: App) -> Callable[[RoleId], Dataset]:
-    """Return a function that builds the element `data` of a role in an expanded application, once for each role."""
+def make_cluster_reader(app: App) -> Callable[[RoleId], Dataset] | None:
+    """Return a function that builds a client's training data, if all choose their clusters by the loss on those."""
     hostings = _list_hostings(app)
+    kinds = {each.role_class for each in hostings.values() if issubclass(each.role_class, ClusterTrainer)}
+    if {getattr_static(kind, "choose") for kind in kinds} != {getattr_static(ClusterTrainer, "choose")}:
+        return None
     return cache(lambda role: _element(hostings[role].elements["data"], "data", app.seed or 0))
 
 

@@ -86,7 +86,8 @@ def measure(
         on_models: called with the complete models of the last point, by role.
         recording: where the run is written for the dashboard.
         held_out: the clients' data for `client_NAME` and `pooled_NAME`, if `test` is a dataset.
-        read_data: returns a client's training data, by which it chooses among a server's several models.
+        read_data: returns a client's training data, by which it chooses among a server's several models. Without it,
+            a client is tested with the one that it has trained last.
 
     Raises:
         ApplicationFailed: a role failed; its error is the cause.
@@ -278,7 +279,7 @@ class _Meter:
             self._clusters = instance.role.clustering.models
         for client in self._client_models:
             if len(self.models) == 1:
-                self._client_models[client] = self._read_client(client, held)
+                self._client_models[client] = self._read_client(client, instance, held)
             elif client.home == instance.id.home:
                 self._client_models[client] = held
         if (round := round_of(state)) is not None:
@@ -304,11 +305,13 @@ class _Meter:
         elif self._unit == "round" and server is None and self._due <= spent < self._budget:
             self._test(spent, is_last=False)
 
-    def _read_client(self, client: RoleId, served: HeldModel) -> HeldModel:
+    def _read_client(self, client: RoleId, server: RoleInstance, served: HeldModel) -> HeldModel:
         """Return the model that a client of a server would use: its own, or the server's with its personal layers."""
         found = next((each for each in self._sim.world.node(client.home).runtime.instances if each.id == client), None)
         state = None if found is None else found.state_value()
-        own = params_of(state) if getattr(found and found.role, "has_personal_model", False) else None
+        own = server.role.get_client_model(client) if isinstance(server.role, ClusterCoordinator) else None
+        if own is None and state is not None and getattr(found and found.role, "has_personal_model", False):
+            own = params_of(state)
         return HeldModel(own or served.params, memory_of(state))
 
     def _end_served_round(self, round: int) -> None:

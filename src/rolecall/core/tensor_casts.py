@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from msgspec import structs
 
 from rolecall.core.tensor_buffers import Spec, layout_of, narrow, widen
 from rolecall.core.tensors import Tensors
+
+_HALVES = ("float16", "bfloat16")
 
 
 def cast_to_spec(tensors: Tensors, spec: Spec) -> Tensors:
@@ -21,9 +21,9 @@ def cast_to_spec(tensors: Tensors, spec: Spec) -> Tensors:
     )
 
 
-def cast_to_float32(tensors: Tensors, dtypes: Collection[str] = ("float16", "bfloat16")) -> Tensors:
-    """Return tensors with those of these dtypes as float32; the same object if there are none."""
-    if not any(entry.dtype in dtypes for entry in tensors.spec):
+def cast_to_float32(tensors: Tensors) -> Tensors:
+    """Return tensors with those of half precision as float32; the same object if there are none."""
+    if not any(entry.dtype in _HALVES for entry in tensors.spec):
         return tensors
-    spec = (structs.replace(entry, dtype="float32") if entry.dtype in dtypes else entry for entry in tensors.spec)
+    spec = (structs.replace(entry, dtype="float32") if entry.dtype in _HALVES else entry for entry in tensors.spec)
     return cast_to_spec(tensors, tuple(spec))

@@ -418,8 +418,12 @@ class _Optimizer(ABC):
     def step(self, params: Tensors, mean: Tensors, state: OptimizerState) -> tuple[Tensors, OptimizerState]:
         """Return the next model and state."""
         mean = mean.of_spec(params.spec, f"{type(self).__name__}: the mean")
-        moved, state = self._step(params.only("trained"), mean.only("trained"), state)
-        return mean.replace(moved), state
+        trained = params.only("trained")
+        # In half precision, moments underflow or stall. Older checkpoints hold them that way.
+        momentum, second = (each and cast_to_float32(each) for each in (state.momentum, state.second))
+        state = msgspec.structs.replace(state, momentum=momentum, second=second)
+        moved, state = self._step(cast_to_float32(trained), cast_to_float32(mean.only("trained")), state)
+        return mean.replace(cast_to_spec(moved, trained.spec)), state
 
     @abstractmethod
     def _step(self, params: Tensors, mean: Tensors, state: OptimizerState) -> tuple[Tensors, OptimizerState]: ...
@@ -448,15 +452,14 @@ class _Adaptive(_Optimizer):
         self.lr, self.beta1, self.beta2, self.tau = lr, beta1, beta2, tau
 
     def _step(self, params: Tensors, mean: Tensors, state: OptimizerState) -> tuple[Tensors, OptimizerState]:
-        wide = cast_to_float32(params)  # in half precision, the second moment underflows or stalls
-        change = cast_to_spec(mean, wide.spec) - wide
+        change = mean - params
         momentum = change * (1 - self.beta1)
         if state.momentum is not None:
-            momentum = cast_to_float32(state.momentum) * self.beta1 + momentum
-        before = cast_to_float32(state.second) if state.second else wide * 0.0 + self.tau**2
+            momentum = state.momentum * self.beta1 + momentum
+        before = state.second or params * 0.0 + self.tau**2
         second = Tensors.reduce([before, change], self._second)
-        moved = Tensors.reduce([wide, momentum, second], self._moved)
-        return cast_to_spec(moved, params.spec), OptimizerState(state.steps + 1, momentum, second)
+        moved = Tensors.reduce([params, momentum, second], self._moved)
+        return moved, OptimizerState(state.steps + 1, momentum, second)
 
     def _moved(self, rows: Array) -> Array:
         params, momentum, second = rows

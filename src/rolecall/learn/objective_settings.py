@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import zip_longest
-from typing import Any
+from types import UnionType
+from typing import Any, Union, get_args, get_origin
 
 import msgspec
 import numpy as np
@@ -63,19 +64,23 @@ def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
 
 
 def _convert(objective: Any, name: str, value: object) -> object:
-    """Return an override that is text as its field's type; only a current value other than None gives it a type."""
-    if not isinstance(value, str) or getattr(objective, name) is not None:
+    """Return an override as the declared text or number; of a field that is None, nothing else tells the type."""
+    if value is None or getattr(objective, name) is not None:
         return value
-    with suppress(NameError, TypeError):  # the annotation cannot be resolved, or msgspec does not know it
+    try:
         declared = class_hints(type(objective), name)[0]
-        try:
-            return msgspec.convert(value, declared, strict=False)
-        except msgspec.ValidationError:
-            if value.lower() == "none":
-                return None
-            where = f"{type(objective).__name__}.{name}"
-            raise ConfigError(where, f"found {value!r}, expected {type_name(declared)}") from None
-    return value
+    except NameError:
+        return value
+    kinds = set(get_args(declared) if get_origin(declared) in (Union, UnionType) else [declared]) - {type(None)}
+    if kinds == {str}:
+        return str(value)
+    if not kinds <= {bool, int, float}:
+        return value
+    try:
+        return None if str(value).lower() == "none" else msgspec.convert(value, declared, strict=False)
+    except msgspec.ValidationError:
+        where = f"{type(objective).__name__}.{name}"
+        raise ConfigError(where, f"found {value!r}, expected {type_name(declared)}") from None
 
 
 def _find_outdated_field(old: Any, new: Any) -> str | None:

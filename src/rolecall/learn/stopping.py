@@ -39,7 +39,8 @@ class EarlyStopping:
 
     Args:
         patience: how many tests in a row may fail to improve. There is a test every `test_every` rounds. One of a
-            model that the server has not updated since the last test does not count.
+            model that the server has not updated since the last test does not count, nor does the extra one of a last
+            round between those.
         metric: the name of a logged metric. By default the run's main metric.
         min_delta: a test improves only if it beats the best value so far by more than this.
         mode: whether the metric should rise (`max`) or fall (`min`). It is required unless the metric's name ends in

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property, partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -167,9 +168,10 @@ def test_an_override_warns_of_a_field_that_was_derived_from_the_old_value(caplog
 class Capped(Objective):
     limit: float | None = None
     label: str | None = None
+    file: Path | None = None
 
     def on_start(self, net, context):
-        SEEN.append((self.limit, self.label))
+        SEEN.append((self.limit, self.label or self.file))
 
 
 SEEN = []
@@ -177,7 +179,13 @@ SEEN = []
 
 @pytest.mark.parametrize(
     ("override", "expected"),
-    [("limit=none", (None, None)), ("limit=inf", (float("inf"), None)), ("label=inf", (None, "inf"))],
+    [
+        ("limit=none", (None, None)),
+        ("limit=inf", (float("inf"), None)),
+        ("label=inf", (None, "inf")),
+        ("label=0", (None, "0")),
+        ("file=a.pt", (None, "a.pt")),
+    ],
 )
 def test_text_is_converted_to_the_type_of_a_field(override, expected):
     SEEN.clear()

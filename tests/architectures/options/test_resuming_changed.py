@@ -194,7 +194,14 @@ def test_a_download_codec_that_returns_starts_from_the_present_model(between, tm
     assert run("a", "topk(0.1)", between, "topk(0.1)") == run("b", "none", between, "none")
 
 
-@pytest.mark.parametrize(("first", "second"), [("ef(qsgd(4))", "ef(qsgd(16))"), ("stc(0.05)", "ef(topk(0.05))")])
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("ef(qsgd(4))", "ef(qsgd(16))"),
+        ("stc(0.05)", "ef(topk(0.05))"),
+        ("ef(topk(0.1, qsgd(4)))", "ef(topk(0.1, qsgd(16)))"),
+    ],
+)
 def test_clients_start_from_one_model_after_the_download_codec_has_changed(first, second, tmp_path):
     starts = {}
 

@@ -138,11 +138,12 @@ class HalveLayers(Transform):
         assert np.linalg.norm([np.linalg.norm(value) for value in change.values()]) == pytest.approx(
             change.norm(), 0.01
         )
+        assert change.flat.dtype == np.float32
         return rc.Tensors({name: change[name] * np.float64(0.5) for name in sorted(change)})
 
 
 @pytest.mark.parametrize(
-    "dtypes", [[torch.float32] * 2, [torch.bfloat16] * 2, [torch.bfloat16, torch.float32]], ids=str
+    "dtypes", [[torch.float32] * 2, [torch.float16] * 2, [torch.bfloat16] * 2, [torch.bfloat16, torch.float32]], ids=str
 )
 def test_a_transform_computes_on_numbers_and_may_return_other_dtypes(dtypes):
     class Net(torch.nn.Sequential):

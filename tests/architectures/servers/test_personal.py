@@ -242,6 +242,20 @@ def test_a_comparison_lets_clients_that_were_not_selected_choose_their_cluster(m
         np.testing.assert_equal(dict(own), dict(history.models[role]))
 
 
+class ByRegion(ifca.ClusterTrainer):
+    @rc.task
+    async def choose(self, models: list[rc.Tensors], preferred: int) -> int:
+        index = int(self.id.home == "client4")
+        self.own.params = models[index]
+        return index
+
+
+def test_a_comparison_keeps_the_clusters_that_a_subclass_chooses():
+    [found] = rc.compare([ifca], NET, DATA, seeds=[SEED], points=4, trainer=ByRegion, **TRAINING).runs
+    history = run(ifca.app(NET, DATA, trainer=ByRegion, **TRAINING))
+    assert [(point.round, point.loss) for point in found.points] == history.curve("client_loss")
+
+
 def test_a_comparison_of_personal_models_refuses_test_data():
     with pytest.raises(ConfigError, match="held-out data"):
         rc.compare([fedavg, ditto], NET, DATA, test=TEST, rounds=1)

@@ -10,7 +10,19 @@ import torch
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import diloco, etree, fedavg, fednova, fedprox, fedsgd, hfl, qfedavg, scaffold
+from rolecall.architectures import (
+    diloco,
+    etree,
+    fedat,
+    fedavg,
+    fedbuff,
+    fednova,
+    fedprox,
+    fedsgd,
+    hfl,
+    qfedavg,
+    scaffold,
+)
 from rolecall.architectures.base import DataReporter, EpochsByData, PerClientSettings, PlannedTrainer
 from rolecall.core.errors import ConfigError
 from rolecall.learn import (
@@ -256,18 +268,24 @@ def test_a_tree_treats_clients_in_its_lowest_layer_and_the_result_at_its_top(
     assert_final(history, params)
 
 
-def test_diloco_weights_clients_by_their_data_if_the_rule_says_so():
-    data = [
-        ArrayDataset(np.full((count, 2), index + 1.0), np.full(count, index), 2) for index, count in enumerate((4, 12))
-    ]
+@pytest.mark.parametrize(
+    ("module", "own"),
+    [
+        (diloco, {"outer_lr": 1.0, "outer_momentum": 0.0, "rule": WeightedMean("samples")}),
+        (fedbuff, {"buffer_size": 2, "rule": WeightedMean("samples")}),
+        (fedat, {"tiers": 1, "mu": 0, "fraction": 1.0, "upload": "none", "download": "none"}),
+    ],
+)
+def test_clients_with_local_steps_are_weighted_by_their_data(module, own):
+    data = [ArrayDataset(np.full((count, 2), at + 1.0), np.full(count, at), 2) for at, count in enumerate((4, 12))]
     model = TorchModel(torch.nn.Linear(2, 2).double(), optimizer="sgd")
 
-    def train(clients, **options):
-        options |= {"local_steps": 2, "batch_size": 2, "lr": 0.1, "outer_lr": 1.0, "outer_momentum": 0.0}
-        return rc.run_sync(diloco.app(model, clients, test=data[0], rounds=1, **options), engine="sim").final.flat
+    def train(module, clients, **options):
+        return run(
+            build(module, clients, model, test=data[0], rounds=1, local_steps=2, batch_size=2, **options)
+        ).final.flat
 
-    expected = (train(data[:1]) + 3 * train(data[1:])) / 4
-    np.testing.assert_allclose(train(data, rule=WeightedMean("samples")), expected)
+    np.testing.assert_allclose(train(module, data, **own), (train(fedavg, data[:1]) + 3 * train(fedavg, data[1:])) / 4)
 
 
 @pytest.mark.parametrize("rule", [None, WeightedMean("samples"), WeightedMean("equal"), "median"])

@@ -145,14 +145,3 @@ def join_tensors(parts: Iterable[Tensors], spec: Spec) -> Tensors:
 def _zeros(spec: tuple[TensorSpec, ...]) -> Tensors:
     plan = plan_of(spec)
     return plan.assemble(np.zeros(plan.size, plan.dtype))
-
-
-def describe_settings(value: object, depth: int = 3) -> str:
-    """Return the class and the public settings of a codec or a sharing method, the same in every process."""
-    if value is None or isinstance(value, str | int | float):
-        return repr(value)
-    settings: dict[str, object] = getattr(value, "__dict__", {}) if depth else {}
-    parts = [
-        f"{name}={describe_settings(part, depth - 1)}" for name, part in settings.items() if not name.startswith("_")
-    ]
-    return f"{type(value).__name__}({', '.join(sorted(parts))})"

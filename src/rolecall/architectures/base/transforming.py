@@ -88,8 +88,8 @@ def _call_transform(
     transform: Transform, stage: Stage, change: Tensors, context: TransformContext, where: str
 ) -> Tensors:
     """Return a transform's result with the spec of `change`; `change` itself if it is returned."""
-    # numpy has no bfloat16, so a user's code would read raw bits.
-    given = change if is_packaged(type(transform)) else cast_to_float32(change, ["bfloat16"])
+    # A user's code would read raw bits of bfloat16, which numpy lacks, and squares of float16 underflow.
+    given = change if is_packaged(type(transform)) else cast_to_float32(change)
     found: object = getattr(transform, stage)(given, context)
     hint = "Return rc.Tensors of the same names and shapes, as change.like(vector) does."
     if not isinstance(found, Tensors):

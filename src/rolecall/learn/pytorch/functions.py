@@ -99,20 +99,13 @@ def trained_by(
     if steering.steps and not (unstepped and steering.changes_gradients):
         return found
     now, before = name_parameters(module), copy_values(lent.loaded) if before is None else before
-    changed = (
-        name for name in unstepped if name not in now or not torch.equal(now[name].to(before[name]), before[name])
-    )
-    if (name := next(changed, None)) is not None:
+    changed = [key for key in unstepped if key not in now or not torch.equal(now[key].to(before[key]), before[key])]
+    if changed and steering.steps:
+        problem = f"your loop changes {changed[0]!r} without an optimizer, so its gradient cannot be corrected"
+        warn_once(f"TorchModel: {problem}. Use one of torch.optim, or set requires_grad=False if it is not trained.")
+    elif changed:
         steering.require_steps()
-        if steering.steps:
-            problem = f"train= changes {name!r} without an optimizer, so the algorithm cannot correct its gradient"
-            warn_once(f"TorchModel: {problem}. Step it with one of torch.optim.")
-    elif (
-        not steering.steps
-        and context.lr
-        and trained
-        and all(count_writes(now[name]) == writes[name] for name in trained)
-    ):
+    elif not steering.steps and context.lr and trained and all(count_writes(now[key]) == writes[key] for key in writes):
         _report_unchanged(steering, context, has_gradients=any(value.grad is not None for value in trained.values()))
     return found
 

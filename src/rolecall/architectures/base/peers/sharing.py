@@ -9,7 +9,6 @@ from typing import Any, ClassVar, TypeAlias, cast
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.needs import check_combination
-from rolecall.architectures.base.encoding import describe_settings
 from rolecall.architectures.base.host import has_edges, merging
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.tolerance import Tolerant, is_packaged_role
@@ -61,9 +60,9 @@ class SharingRole(Tolerant):
     async def _start_sharing(self, params: Tensors) -> None:
         """Start the method's state from a model, unless the role has been resumed with the state of this method."""
         method, state = self._get_sharing(), cast(Any, self).state
-        if state.sharing_state is None or state.sharing_name != describe_settings(method):
+        if state.sharing_state is None or state.sharing_name != _describe(method):
             state.sharing_state = await merging(self, params, method.start, params)
-            state.sharing_name = describe_settings(method)
+            state.sharing_name = _describe(method)
 
     async def _encode_shared(self, params: Tensors, step: int) -> Encoded:
         """Return the message for a model, in the exchange number `step` (counted from 0)."""
@@ -228,6 +227,15 @@ def make_optional_sharing(given: AnySharing, upload: AnySharing = None) -> Shari
         raise ConfigError("upload", "it is another name for `sharing`, which is given too", hint="Give one of them")
     method = make_sharing(upload if given is None else given)
     return None if type(method) is Full and method.codec is None else method
+
+
+def _describe(value: object, depth: int = 3) -> str:
+    """Return the class and the public settings of a method, as text that is the same in every process."""
+    if value is None or isinstance(value, str | int | float):
+        return repr(value)
+    settings: dict[str, object] = getattr(value, "__dict__", {}) if depth else {}
+    parts = [f"{name}={_describe(part, depth - 1)}" for name, part in settings.items() if not name.startswith("_")]
+    return f"{type(value).__name__}({', '.join(sorted(parts))})"
 
 
 def read_sharing(*given: AnySharing) -> Sharing | None:

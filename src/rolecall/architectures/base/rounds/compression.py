@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
-from functools import cached_property
 from typing import Any, Literal, TypeAlias, TypeVar, cast
 
 import msgspec
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.app.spec import with_fields
@@ -19,7 +19,6 @@ from rolecall.architectures.base.encoding import (
     EncodedResult,
     decode_model,
     decode_result,
-    describe_settings,
     encode_result,
     encode_trained,
     encodes_models,
@@ -66,10 +65,7 @@ class UplinkState(msgspec.Struct):
 
 
 class DownlinkState(msgspec.Struct):
-    """The model that clients hold, the latest changes that led to it, and the version that each client has.
-
-    `codec_name` describes the codec of those changes.
-    """
+    """The model that clients hold, the latest changes that led to it, and the version that each client has."""
 
     params: None = None
     codec: Tensors | None = None
@@ -77,7 +73,6 @@ class DownlinkState(msgspec.Struct):
     version: int = 0
     changes: list[Encoded] = []
     versions: dict[rc.RoleId, int] = {}
-    codec_name: str = ""
 
 
 class CompressingClient(Worker, ReleasingClient, CodecRole):
@@ -155,16 +150,12 @@ class CompressingServer(Tolerant, CodecRole):
             return DownlinkState(published=params)
         before = state.published.only("trained")
         change, kept = encode_trained(codec, params, before, state.codec, self.rng("download", round))
-        earlier = state.changes if state.codec_name == self._codec_name else []  # a resume may have changed the codec
+        earlier = [] if self._published is None else state.changes  # a resume may have changed their codec
         changes = [*earlier, change][-_MOST_CHANGES:]
         while changes and sum(each.nbytes for each in changes) >= before.nbytes:
             del changes[0]
         published = params.replace(before + decode_update(codec, change, before))
-        return DownlinkState(None, kept, published, state.version + 1, changes, state.versions, self._codec_name)
-
-    @cached_property
-    def _codec_name(self) -> str:
-        return describe_settings(self.download_codec)
+        return structs.replace(state, codec=kept, published=published, version=state.version + 1, changes=changes)
 
     def call_round(
         self,

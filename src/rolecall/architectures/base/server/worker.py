@@ -169,7 +169,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
         update = found.update
         samples = update.samples if steps else epochs * len(data)
         await self.report(job.round, samples, update.loss, began_s, update.metrics)
-        return update
+        return structs.replace(update, samples=len(data)) if steps else update  # its weight in a mean, as with epochs
 
     def personal(self, params: Tensors) -> Tensors:
         return learn.personal(params, self.training.memory)
