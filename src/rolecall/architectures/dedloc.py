@@ -40,11 +40,14 @@ from rolecall.architectures.base.peers.matchmaking import NEAR_S, JoinRequest
 from rolecall.core.options import Configurable, check_values
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
+from rolecall.runtime.hosting.event_loop import is_virtual_time
 
 __all__ = ("DeDLOCHelper", "DeDLOCWorker", "app", "balance_load")
 
 REPLY_WAIT: Final = 0.1
 """For which fraction of a batch's duration a worker waits for the total, so as not to begin a needless batch."""
+_SIMULATED_BATCH_S: Final = 0.01
+"""The duration of a batch without `devices`. In no time, the leader would reach the target before all others."""
 
 
 @dataclass
@@ -90,6 +93,8 @@ class DeDLOCWorker(SharedStepPeer, takes="rounds batch_size lr test_every deadli
         while progress.total < target:
             began_s = anyio.current_time()
             gradient, batch_size = await self.compute_next_gradient(params)
+            if anyio.current_time() == began_s and is_virtual_time():
+                await anyio.sleep(_SIMULATED_BATCH_S)
             await merging(self, params, mean.add, gradient, batch_size)
             progress.samples += batch_size
             self.wake_waiters()

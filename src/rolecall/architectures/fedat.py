@@ -80,6 +80,8 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     async def run(self) -> None:
         self._timed_since_s: dict[rc.RoleId, float] = {}
         self._open: dict[int, _TierRound] = {}
+        if len(self.tiering.tiers) not in (0, min(self.tiers, len(self.tiering.latencies_s))):
+            self.tiering = TierState()  # the run has resumed with another number of tiers
         await super().run()
         self._warn_of_silent_tiers()
 

@@ -22,6 +22,7 @@ from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.seams import with_algorithm_objective
 from rolecall.architectures.base.host import merging, warn_once
 from rolecall.core.options import Configurable
+from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Objective, ObjectiveContext, Update, WeightedMean
 from rolecall.learn.codecs import ErrorFeedback, Lossless, Uncompressed
@@ -53,7 +54,8 @@ class DynamicRegularizer(Objective):
     def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:
         changes = context.state.setdefault(_SUM, {})
         for name, start in context.received_parameters.items():
-            changes[name] = changes.get(name, 0) + (net.get_parameter(name).detach().to(start) - start)
+            change = net.get_parameter(name).detach().to(start) - start
+            changes[name] = changes.get(name, 0) + (change.float() if change.element_size() < 4 else change)
 
 
 class Changes(msgspec.Struct):
@@ -123,9 +125,10 @@ class DynamicCoordinator(Coordinator):
         return await merging(self, params, self._correct, mean, params)
 
     def _correct(self, mean: Tensors, params: Tensors) -> Tensors:
-        total = (mean.only("trained") - params.only("trained")) * len(self._replied)
+        trained = cast_to_float32(mean.only("trained"))
+        total = (trained - cast_to_float32(params.only("trained"))) * len(self._replied)
         self.changes.total = total = total if self.changes.total is None else total + self.changes.total
-        return mean.replace(mean.only("trained") + total / self.changes.clients)
+        return mean.replace(cast_to_spec(trained + total / self.changes.clients, mean.only("trained").spec))
 
 
 class FedDynSettings(Configurable):

@@ -523,3 +523,13 @@ def apply_gradient(
         return model.apply_gradient(params, gradient, lr=lr, memory=memory)
     moved = (params - gradient.values * lr).replace(gradient.buffers)
     return Trained(Update(moved, gradient.samples, gradient.loss))
+
+
+def scale_step(model: object, step: Callable[..., Trained], params: Tensors, lr: float, scale: float) -> Trained:
+    """Return the result of `step(lr=)` from `params` at `scale` times the rate, even if the model ignores `lr`."""
+    if scale == 1 or getattr(model, "_can_set_lr", True):
+        return step(lr=lr * scale)
+    found, before = step(lr=lr), params.only("trained")
+    moved = found.update.params.of_spec(params.spec, "the model after a step")
+    moved = moved.replace(before + (moved.only("trained") - before) * scale)
+    return msgspec.structs.replace(found, update=msgspec.structs.replace(found.update, params=moved))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import pytest
 import torch
 from torch import nn
@@ -173,3 +175,19 @@ def test_an_objective_cannot_assign_a_setting():
 
     with pytest.raises(rc.errors.ApplicationFailed, match=r"assigning context\.lr has no effect"):
         rc.run_sync(build(fedavg, objective=Slowing()), engine="sim")
+
+
+def test_feddyn_keeps_the_exact_sum_of_a_bfloat16_models_changes():
+    kept, changes = defaultdict(list), defaultdict(list)
+
+    class Recording(Objective):
+        def on_start(self, net, context):
+            kept[context.client].append(float(context.state.get("feddyn.changes", {}).get("weight", 0)))
+
+        def on_end(self, net, context):
+            changes[context.client].append(float(net.weight.detach() - context.received_parameters["weight"]))
+
+    model = TorchModel(nn.Linear(1, 1, bias=False).bfloat16(), loss="mse")
+    app = feddyn.app(model, SITES, test=SITES[0], rounds=12, lr=0.25, epochs=3, objective=Recording())
+    assert rc.run_sync(app, engine="sim").final.spec[0].dtype == "bfloat16"
+    assert kept["client1"] == [sum(changes["client1"][:round]) for round in range(12)]

@@ -9,7 +9,20 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import allreduce, dpsgd, fedasync, fedavg, fedbuff, gossip, hfl, prsgd, scaffold
+from rolecall.architectures import (
+    allreduce,
+    dpsgd,
+    fedasync,
+    fedat,
+    fedavg,
+    fedbuff,
+    gossip,
+    hfl,
+    moshpit,
+    prsgd,
+    ps,
+    scaffold,
+)
 from rolecall.errors import ConfigError, RolecallError
 from rolecall.learn import FedAvgM, Objective, TorchModel
 
@@ -213,6 +226,32 @@ def test_clients_start_from_one_model_after_the_download_codec_has_changed(first
     for rounds, codec in (4, first), (8, second):
         train(fedavg, tmp_path, rounds, model, download=codec, fraction=0.5, lr=0.01, objective=Recording())
     assert [(len(each), len(set(each))) for each in starts.values()] == [(2, 1)] * 8
+
+
+@pytest.mark.parametrize(("first", "second"), [(2, 4), (4, 2), (2, 2)])
+def test_fedat_forms_its_tiers_again_if_their_number_has_changed(first, second, tmp_path):
+    train(fedat, tmp_path, 2, tiers=first)
+    logged = [each.values for each in train(fedat, tmp_path, 6, tiers=second).metrics]
+    assert {each["merged_tier"] for each in logged if each.get("round", 0) > 2 and "merged_tier" in each} == {
+        *range(1, second + 1)
+    }
+    assert sum("tier" in each for each in logged) == len(SITES) * len({first, second})
+
+
+def test_moshpit_mixes_with_workers_that_are_added(tmp_path, caplog):
+    for rounds, count in (3, 3), (6, 4):
+        app = moshpit.app(make_model(), SITES[:count], rounds=rounds, group_size=2, averages=2, seed=1)
+        history = rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last")
+    first, *others = history.models.values()
+    assert len(others) == 3 and all(first.allclose(each) for each in others)  # a full grid is in sync
+    assert "did not answer" not in caplog.text
+
+
+@pytest.mark.parametrize("momentum", [None, 0.9])
+def test_shards_that_are_added_say_that_they_reset_the_optimizer(momentum, tmp_path, caplog):
+    for rounds, shards in (2, 1), (3, 2), (4, 2):
+        train(ps, tmp_path, rounds, make_model(momentum=momentum), shards=shards)
+    assert caplog.text.count("optimizer state is reset") == bool(momentum)
 
 
 def test_peers_that_resume_without_their_secure_sum_are_warned(tmp_path, caplog):

@@ -14,7 +14,7 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import dedloc, edgegossip, moshpit, rna
 from rolecall.architectures.base.collectives.parts import PackedValues, TensorPart
-from rolecall.learn import TorchModel
+from rolecall.learn import ArrayDataset, TorchModel
 from tests.architectures.killed import copying_checkpoints
 from tests.architectures.references import serial, serial_groups
 from tests.architectures.small import MODEL, SEED, assert_same, models, nodes, shares, start, with_class
@@ -409,3 +409,13 @@ def test_each_finishes_on_processes(name):
     options = {"helpers": [1]} if name == "dedloc" else {"topology": "ring"} if name == "edgegossip" else {}
     app = builder.app(rc.learn.LogisticRegression, "digits", clients=3, rounds=20, seed=SEED, **options)
     assert rc.run_sync(app, engine="processes").last("accuracy") > 0.7
+
+
+def test_dedloc_workers_contribute_equally_if_batches_take_no_time():
+    """The gradient of worker i is the i-th unit vector, so the model shows each one's share of the steps."""
+    parts = [ArrayDataset(np.tile(row, (32, 1)), np.zeros((32, 1))) for row in np.eye(4)]
+    net = nn.Linear(4, 1, bias=False).double()
+    nn.init.zeros_(net.weight)
+    model = TorchModel(net, loss=lambda outputs, targets: outputs.mean())
+    app = dedloc.app(model, parts, test=parts[0], rounds=20, lr=0.05, batch_size=8, target_batch_size=64)
+    assert -rc.run_sync(app, engine="sim", seed=1).final.flat == pytest.approx([0.25] * 4, abs=0.03)

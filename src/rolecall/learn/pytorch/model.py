@@ -177,6 +177,8 @@ class TorchModel:
             logger.warning("TorchModel: %s. Leave it out, or name the optimizer with optimizer=.", problem)
         if optimizer is not None or option:
             self._has_own_optimizer = False
+        is_function = not isinstance(getattr(optimizer, "func", optimizer), str | type | None)
+        self._can_set_lr = not (self._has_own_optimizer or is_function)  # a function may ignore its argument
         self._has_chosen_optimizer = optimizer is not None or bool(momentum) or self._has_own_optimizer
         self._weight_decay = weight_decay
         self._device = checked_device(device, self._module)

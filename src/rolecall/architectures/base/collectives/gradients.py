@@ -23,6 +23,7 @@ from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, OptimizerState, ServerOptimizer, apply_gradient, lr_at
 from rolecall.learn.merging import step_trained
+from rolecall.learn.model import scale_step
 
 _Routine = Callable[[], Coroutine[Any, Any, None]]
 
@@ -62,8 +63,8 @@ class SharedStepPeer(CatchUpPeer):
             return await self.catch_up(params, round)
         if not any(average.weights.values()):
             return params
-        lr = lr_at(self.lr, round + 1) * self.scale_lr(average.weights)
-        params, self.state.memory = await step_along(self, params, average.values, lr)
+        lr, scale = lr_at(self.lr, round + 1), self.scale_lr(average.weights)
+        params, self.state.memory = await step_along(self, params, average.values, lr, scale)
         return params
 
     async def compute_next_gradient(self, params: Tensors) -> tuple[Tensors, int]:
@@ -124,12 +125,14 @@ class CommonStepping(rc.Extension, RejoiningReplica):
         await super().adopt_model(structs.replace(found, extra=extra))
 
 
-async def step_along(role: Replica, params: Tensors, mean: Tensors, lr: float) -> tuple[Tensors, Tensors | None]:
+async def step_along(
+    role: Replica, params: Tensors, mean: Tensors, lr: float, scale: float = 1.0
+) -> tuple[Tensors, Tensors | None]:
     """Return the model and the optimizer's memory after a step along the mean of all gradients and buffers."""
     mean = await transform_mean(role, mean)
     gradient = Gradient(mean, 1, None, mean.only("statistics", "counter"))
-    step = partial(apply_gradient, lr=lr, memory=role.state.memory)
-    stepped = await role.compute(step, role.model, params, gradient, cost=0)
+    step = partial(apply_gradient, role.model, params, gradient, memory=role.state.memory)
+    stepped = await role.compute(scale_step, role.model, step, params, lr, scale, cost=0)
     return await apply_outer_optimizer(role, params, stepped.update.params), stepped.memory
 
 

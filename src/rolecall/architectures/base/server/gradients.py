@@ -18,6 +18,7 @@ from rolecall.architectures.base.transforming import has_transforms, transform_c
 from rolecall.core.errors import ConfigError
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
+from rolecall.learn.model import scale_step
 from rolecall.learn.transforms import Stage
 
 
@@ -101,8 +102,8 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     async def _step_if_due(self) -> None:
         if stalenesses := self._stalenesses:
             self._stalenesses = []
-            lr = learn.lr_at(self.lr, self.state.round + 1) * self.scale_lr(len(stalenesses))
-            await self._step(lr, max(stalenesses))
+            lr = learn.lr_at(self.lr, self.state.round + 1)
+            await self._step(lr, max(stalenesses), self.scale_lr(len(stalenesses)))
 
     async def _add_gradient(self, worker: rc.RoleId, update: Push) -> None:
         await merging(self, update.values, self._mean.add, update.values, update.buffers, self.weigh(update))
@@ -116,18 +117,19 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
         mean, self._mean = self._mean, GradientMean()
         return await merging(self, self.params, mean.result)
 
-    async def _step(self, lr: float, staleness: int) -> None:
+    async def _step(self, lr: float, staleness: int, scale: float) -> None:
         samples, self._samples, round = self._samples, 0, self.state.round + 1
         if combined := await self._combine_gradients():
             values = await transform_change(
                 self, "on_result", combined[0], round=round, samples=samples, is_gradient=True, step=self.version
             )
-            await self._apply_gradient(values, combined[1], lr, staleness)
+            await self._apply_gradient(values, combined[1], lr, staleness, scale)
 
-    async def _apply_gradient(self, values: Tensors, buffers: Tensors, lr: float, staleness: int) -> None:
+    async def _apply_gradient(self, values: Tensors, buffers: Tensors, lr: float, staleness: int, scale: float) -> None:
         gradient = await merging(self, self.params, make_gradient, self.params, values, buffers, staleness)
-        step = partial(learn.apply_gradient, lr=lr, memory=self.stepping.memory)
-        found = await self.compute(step, cast(learn.Differentiable, self.model), self.params, gradient)
+        model = cast(learn.Differentiable, self.model)
+        step = partial(learn.apply_gradient, model, self.params, gradient, memory=self.stepping.memory)
+        found = await self.compute(scale_step, model, step, self.params, lr, scale)
         self.stepping.memory = found.memory
         self.set_model(found.update.params)
 

@@ -8,6 +8,7 @@ A rule, or a transform on the server, needs whole gradients: they then go to the
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, ClassVar
 
 import msgspec
@@ -27,7 +28,7 @@ from rolecall.architectures.base.training.local import copy_states, restore_stat
 from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors
-from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.model import NO_TENSORS, scale_step
 
 
 class ShardState(msgspec.Struct):
@@ -124,18 +125,19 @@ class ParameterShard(ServerLink):
         await merging(self, self._tensors, self._mean.add, push.values, push.buffers, weight)
 
     @rc.service
-    async def step(self, lr: float, staleness: int) -> None:
+    async def step(self, lr: float, staleness: int, scale: float = 1.0) -> None:
         """Take an optimizer step along the running mean."""
         self._require_loaded()
         mean, self._mean = self._mean, GradientMean()
-        await self.step_along(*await merging(self, self._tensors, mean.result), lr, staleness)
+        await self.step_along(*await merging(self, self._tensors, mean.result), lr, staleness, scale)
 
     @rc.service
-    async def step_along(self, values: Tensors, buffers: Tensors, lr: float, staleness: int) -> None:
-        """Take an optimizer step along a gradient of the shard's tensors."""
+    async def step_along(self, values: Tensors, buffers: Tensors, lr: float, staleness: int, scale: float) -> None:
+        """Take an optimizer step along a gradient of the shard's tensors, at `scale` times the rate."""
         self._require_loaded()
         gradient = await merging(self, self._tensors, make_gradient, self._tensors, values, buffers, staleness)
-        found = await self.compute(_step_part, self.model, self._tensors, gradient, lr, self.state.memory, cost=0)
+        step = partial(_step_part, self.model, self._tensors, gradient, memory=self.state.memory)
+        found = await self.compute(scale_step, self.model, step, self._tensors, lr, scale, cost=0)
         self._tensors = found.update.params
         self.state.memory = found.memory
 
@@ -166,6 +168,9 @@ class ShardCoordinator(rc.Extension, GradientServer):
     async def _prepare(self) -> None:
         await super()._prepare()
         self._released: list[rc.RoleId] = []
+        if self.stepping.memory:
+            self.logger.warning("shards now make the steps, so the optimizer state is reset")
+            self.stepping.memory = None
         # A shard that is lost must fail the calls, not just leave the group.
         self._all_shards = self.shards.within(quorum=1.0, deadline_s=derive_deadline(self.deadline_s, [1]))
         if not self._all_shards:
@@ -233,16 +238,16 @@ class ShardCoordinator(rc.Extension, GradientServer):
             return await super()._add_gradient(worker, update)
         await self._all_shards.call(ParameterShard.add, worker, self.weigh(update))
 
-    async def _step(self, lr: float, staleness: int) -> None:
+    async def _step(self, lr: float, staleness: int, scale: float) -> None:
         if self._needs_whole_gradients():
-            return await super()._step(lr, staleness)
-        await self._all_shards.call(ParameterShard.step, lr, staleness)
+            return await super()._step(lr, staleness, scale)
+        await self._all_shards.call(ParameterShard.step, lr, staleness, scale)
         self.progress.version += 1
 
-    async def _apply_gradient(self, values: Tensors, buffers: Tensors, lr: float, staleness: int) -> None:
+    async def _apply_gradient(self, values: Tensors, buffers: Tensors, lr: float, staleness: int, scale: float) -> None:
         parts = await merging(self, values, split_tensors, values, self._names)
         statistics, step = split_tensors(buffers, self._names), ParameterShard.step_along
-        await self._all_shards.call_each(lambda shard: step.bind(parts[shard], statistics[shard], lr, staleness))
+        await self._all_shards.call_each(lambda shard: step.bind(parts[shard], statistics[shard], lr, staleness, scale))
         self.progress.version += 1
 
 
