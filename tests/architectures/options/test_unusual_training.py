@@ -278,3 +278,11 @@ def test_ifca_warns_of_a_cluster_without_clients(caplog):
 def test_a_half_precision_change_is_scaled_by_a_factor_beyond_its_range(value, factor):
     change = torch.tensor([0, value], dtype=torch.float16)
     assert (rc.Tensors({"w": change}) * factor)["w"].tolist() == (change * factor).tolist()
+
+
+def test_a_dataset_may_have_bfloat16_targets():
+    x = torch.linspace(-1, 1, 16).reshape(8, 2).bfloat16()
+    data, net = torch.utils.data.TensorDataset(x, x + 1), torch.nn.Linear(2, 2).bfloat16()
+    history = rc.run_sync(fedavg.app(TorchModel(net, loss="mse"), [data] * 2, test=data, rounds=2), engine="sim")
+    net.load_state_dict(history.final.torch())
+    assert history.last("loss") == pytest.approx(torch.nn.functional.mse_loss(net(x), x + 1).item(), rel=0.01)

@@ -111,7 +111,7 @@ def as_float(x: Array) -> Array:
 def to_numpy(values: Any, dtype: npt.DTypeLike | None = None) -> Array:
     """Return `np.asarray(values, dtype)`, also for a tensor of torch on any device, or a list of such tensors."""
     if hasattr(values, "detach"):
-        values = values.numpy(force=True)
+        values = (values.float() if str(values.dtype) == "torch.bfloat16" else values).numpy(force=True)
     elif isinstance(values, list | tuple) and values and hasattr(values[0], "detach"):
         values = [to_numpy(value) for value in values]
     return np.asarray(values, dtype)
