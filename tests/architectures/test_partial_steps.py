@@ -42,12 +42,18 @@ def make_fixed_model():
     return TorchModel(make_net(), loss="mse", optimizer=lambda parameters, lr: torch.optim.Adam(parameters, 0.05))
 
 
+class FixedAdam(torch.optim.Adam):
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, 0.05)
+
+
 @pytest.mark.parametrize(
     ("module", "options", "make_model"),
     [
         (ssp, {}, make_fixed_model),
         (ssp, {"shards": 2}, make_fixed_model),
         (ssp, {"shards": 2, "transforms": "clip_norm(1)"}, make_fixed_model),
+        (ssp, {}, lambda: TorchModel(make_net(), loss="mse", optimizer=FixedAdam)),
         (ebsp, {}, make_fixed_model),
         (rna, {"probes": 4}, make_fixed_model),
         (ssp, {}, make_lightning_module),
@@ -59,3 +65,11 @@ def test_an_own_rate_gives_the_steps_of_the_builders_rate(module, options, make_
         return rc.run_sync(app, engine="sim", seed=1).final.flat
 
     assert train(make_model()) == pytest.approx(train(TorchModel(make_net(), loss="mse", optimizer="adam"), lr=0.05))
+
+
+def test_a_function_that_uses_the_rate_gives_the_bits_of_its_class():
+    def train(optimizer):
+        model = TorchModel(make_net(), loss="mse", optimizer=optimizer)
+        return rc.run_sync(ssp.app(model, SITES, rounds=3, devices=[1, 0.55, 0.3, 0.2]), engine="sim", seed=1).final
+
+    assert train(lambda parameters, lr: torch.optim.Rprop(parameters, lr)) == train(torch.optim.Rprop)

@@ -44,10 +44,11 @@ class Tier(msgspec.Struct):
 
 
 class TierState(msgspec.Struct):
-    """The measured latency of each client, and the tiers from the fastest to the slowest."""
+    """The measured latency of each client, the tiers from the fastest to the slowest, and how many were asked for."""
 
     latencies_s: dict[rc.RoleId, float] = {}
     tiers: list[Tier] = []
+    requested: int = 0
 
 
 @dataclass
@@ -80,8 +81,9 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     async def run(self) -> None:
         self._timed_since_s: dict[rc.RoleId, float] = {}
         self._open: dict[int, _TierRound] = {}
-        if len(self.tiering.tiers) not in (0, min(self.tiers, len(self.tiering.latencies_s))):
+        if self.tiering.requested not in (0, self.tiers):
             self.tiering = TierState()  # the run has resumed with another number of tiers
+        self.tiering.requested = self.tiers
         await super().run()
         self._warn_of_silent_tiers()
 

@@ -127,7 +127,9 @@ class DynamicCoordinator(Coordinator):
     def _correct(self, mean: Tensors, params: Tensors) -> Tensors:
         trained = cast_to_float32(mean.only("trained"))
         total = (trained - cast_to_float32(params.only("trained"))) * len(self._replied)
-        self.changes.total = total = total if self.changes.total is None else total + self.changes.total
+        self.changes.total = total = (
+            total if self.changes.total is None else total + cast_to_float32(self.changes.total)
+        )
         return mean.replace(cast_to_spec(trained + total / self.changes.clients, mean.only("trained").spec))
 
 

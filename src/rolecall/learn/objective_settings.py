@@ -8,8 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import zip_longest
-from types import UnionType
-from typing import Any, Union, get_args, get_origin
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -64,23 +63,31 @@ def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
 
 
 def _convert(objective: Any, name: str, value: object) -> object:
-    """Return an override as the declared text or number; of a field that is None, nothing else tells the type."""
+    """Return an override as the declared type; of a field that is None, nothing else tells the type."""
     if value is None or getattr(objective, name) is not None:
         return value
-    try:
+    with suppress(NameError, TypeError):  # the annotation cannot be resolved, or msgspec does not support it
         declared = class_hints(type(objective), name)[0]
-    except NameError:
-        return value
-    kinds = set(get_args(declared) if get_origin(declared) in (Union, UnionType) else [declared]) - {type(None)}
-    if kinds == {str}:
-        return str(value)
-    if not kinds <= {bool, int, float}:
-        return value
-    try:
-        return None if str(value).lower() == "none" else msgspec.convert(value, declared, strict=False)
-    except msgspec.ValidationError:
-        where = f"{type(objective).__name__}.{name}"
-        raise ConfigError(where, f"found {value!r}, expected {type_name(declared)}") from None
+        try:
+            return msgspec.convert(value, declared, strict=False, dec_hook=_construct)
+        except msgspec.ValidationError:
+            if _is_none(value):
+                return None
+            problem = f"found {value!r}, expected {type_name(declared)}"
+            hint = "" if isinstance(value, str) else "If it is meant as text, quote it"
+            raise ConfigError(f"{type(objective).__name__}.{name}", problem, hint=hint) from None
+    return value
+
+
+def _construct(kind: Any, value: object) -> object:
+    """Return a value of a class that msgspec does not know, such as a `Path` or a device."""
+    if _is_none(value):
+        raise ValueError(value)
+    return value if isinstance(value, kind) else kind(value)
+
+
+def _is_none(value: object) -> bool:
+    return isinstance(value, str) and value.lower() == "none"
 
 
 def _find_outdated_field(old: Any, new: Any) -> str | None:

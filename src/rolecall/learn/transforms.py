@@ -27,7 +27,7 @@ class TransformContext:
     Attributes:
         round: the round, from 1.
         client: the name of the node that computed the change, such as "client3"; None for the result of a round.
-        samples: the number of samples behind the change.
+        samples: the weight of the change in a mean by samples: the size of a gradient's batch, or usually of the data.
         is_gradient: whether the change is a gradient, which points against the direction of the step.
         state: `Tensors` and numbers that the transform keeps for this stage on this role. They are checkpointed.
             If the state and the given or returned change hold NaN or infinite values, the earlier state is kept.

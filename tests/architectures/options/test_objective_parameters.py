@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property, partial
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Literal
 
 import pytest
 import torch
@@ -169,9 +170,10 @@ class Capped(Objective):
     limit: float | None = None
     label: str | None = None
     file: Path | None = None
+    mode: Literal["l1", "l2"] | None = None
 
     def on_start(self, net, context):
-        SEEN.append((self.limit, self.label or self.file))
+        SEEN.append((self.limit, self.label or self.file or self.mode))
 
 
 SEEN = []
@@ -183,8 +185,12 @@ SEEN = []
         ("limit=none", (None, None)),
         ("limit=inf", (float("inf"), None)),
         ("label=inf", (None, "inf")),
-        ("label=0", (None, "0")),
-        ("file=a.pt", (None, "a.pt")),
+        ("label='0'", (None, "0")),
+        ("mode=none", (None, None)),
+        ("file=none", (None, None)),
+        ("label=none", (None, "none")),
+        ("mode=l1", (None, "l1")),
+        ("file=a.pt", (None, Path("a.pt"))),
     ],
 )
 def test_text_is_converted_to_the_type_of_a_field(override, expected):
@@ -193,6 +199,9 @@ def test_text_is_converted_to_the_type_of_a_field(override, expected):
     assert set(SEEN) == {expected}
 
 
-def test_text_that_is_no_value_of_the_field_is_refused():
-    with pytest.raises(rc.errors.RolecallError, match=r"Capped.limit: found '0,5', expected float \| None"):
-        run(Capped(), "objective.limit=0,5")
+@pytest.mark.parametrize("override", ["limit=0,5", "limit=true", "mode=l3", "label=1.10"])
+def test_text_that_is_no_value_of_the_field_is_refused(override):
+    with pytest.raises(
+        rc.errors.RolecallError, match=rf"Capped.{override.partition('=')[0]}: found .*, expected .*None"
+    ):
+        run(Capped(), f"objective.{override}")

@@ -238,6 +238,13 @@ def test_fedat_forms_its_tiers_again_if_their_number_has_changed(first, second, 
     assert sum("tier" in each for each in logged) == len(SITES) * len({first, second})
 
 
+def test_fedat_keeps_its_tiers_if_it_had_fewer_clients_than_tiers(tmp_path):
+    for rounds, count in (2, 3), (4, 4), (6, 4):
+        app = fedat.app(make_model(), SITES[:count], rounds=rounds, seed=1)
+        history = rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last")
+    assert sum("tier" in each.values for each in history.metrics) == 4
+
+
 def test_moshpit_mixes_with_workers_that_are_added(tmp_path, caplog):
     for rounds, count in (3, 3), (6, 4):
         app = moshpit.app(make_model(), SITES[:count], rounds=rounds, group_size=2, averages=2, seed=1)

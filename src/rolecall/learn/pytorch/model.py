@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 import numpy as np
@@ -177,8 +177,6 @@ class TorchModel:
             logger.warning("TorchModel: %s. Leave it out, or name the optimizer with optimizer=.", problem)
         if optimizer is not None or option:
             self._has_own_optimizer = False
-        is_function = not isinstance(getattr(optimizer, "func", optimizer), str | type | None)
-        self._can_set_lr = not (self._has_own_optimizer or is_function)  # a function may ignore its argument
         self._has_chosen_optimizer = optimizer is not None or bool(momentum) or self._has_own_optimizer
         self._weight_decay = weight_decay
         self._device = checked_device(device, self._module)
@@ -665,6 +663,13 @@ class TorchModel:
                 state = resumed.state()
             moved = self._entries.state(module).replace(gradient.buffers)
             return Trained(Update(moved, gradient.samples, gradient.loss), state)
+
+    @cached_property
+    def _can_set_lr(self) -> bool:
+        """Whether the optimizer's steps follow `lr`, which a Lightning module or a user's function may ignore."""
+        from rolecall.learn.pytorch.optimizers import follows_rate
+
+        return not self._has_own_optimizer and follows_rate(self._optimizer, [*self._module.parameters()])
 
     def apply_gradient_to_part(
         self, part: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property, partial
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias, cast
 from weakref import WeakValueDictionary, ref
 
 import torch
@@ -119,6 +119,17 @@ def optimizer_factory(
 
 
 _NAMED: dict[str, OptimizerFactory] = {"sgd": SGD, "adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
+
+
+def follows_rate(make: OptimizerFactory, parameters: list[nn.Parameter]) -> bool:
+    """Return whether the rate of each group of parameters doubles with the one given; True if there are no groups."""
+    try:
+        low, high = (
+            [group["lr"] for group in cast(Any, make(parameters.copy(), lr)).param_groups] for lr in (0.25, 0.5)
+        )
+    except Exception:  # it has no groups, or the step itself will report the error
+        return True
+    return all(one is not None and 2 * one == other for one, other in zip(low, high, strict=True))
 
 
 def require_plain_steps(optimizer: Optimizer) -> None:
