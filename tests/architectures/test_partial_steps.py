@@ -9,6 +9,7 @@ from torch.utils.data import TensorDataset
 
 import rolecall as rc
 from rolecall.architectures import ebsp, rna, ssp
+from rolecall.architectures.base import ParameterShard
 from rolecall.learn import TorchModel
 
 X = torch.linspace(-1, 2, 16, dtype=torch.float64).reshape(8, 2)
@@ -73,3 +74,17 @@ def test_a_function_that_uses_the_rate_gives_the_bits_of_its_class():
         return rc.run_sync(ssp.app(model, SITES, rounds=3, devices=[1, 0.55, 0.3, 0.2]), engine="sim", seed=1).final
 
     assert train(lambda parameters, lr: torch.optim.Rprop(parameters, lr)) == train(torch.optim.Rprop)
+
+
+class HalvingShard(ParameterShard):
+    @rc.service
+    async def step(self, lr: float, staleness: int) -> None:
+        await super().step(lr / 2, staleness)
+
+
+def test_a_shard_that_overrides_its_step_gets_the_scaled_rate():
+    def train(kind, lr):
+        app = ssp.app(TorchModel(make_net(), loss="mse"), SITES, rounds=3, lr=lr, shards=2, devices=[1, 0.55, 0.3, 0.2])
+        return rc.run_sync(rc.replace(app, "shard*/shard", kind), engine="sim", seed=1).final
+
+    assert train(HalvingShard, 0.2) == train(ParameterShard, 0.1)

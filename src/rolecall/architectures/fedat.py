@@ -81,7 +81,8 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     async def run(self) -> None:
         self._timed_since_s: dict[rc.RoleId, float] = {}
         self._open: dict[int, _TierRound] = {}
-        if self.tiering.requested not in (0, self.tiers):
+        timed, saved = len(self.tiering.latencies_s), self.tiering.requested or len(self.tiering.tiers)
+        if min(saved, timed) != min(self.tiers, timed):
             self.tiering = TierState()  # the run has resumed with another number of tiers
         self.tiering.requested = self.tiers
         await super().run()

@@ -525,9 +525,14 @@ def apply_gradient(
     return Trained(Update(moved, gradient.samples, gradient.loss))
 
 
+def follows_lr(model: object) -> bool:
+    """Return whether a model's steps follow the `lr` that it is given; this may create an optimizer."""
+    return getattr(model, "_can_set_lr", True)
+
+
 def scale_step(model: object, step: Callable[..., Trained], params: Tensors, lr: float, scale: float) -> Trained:
     """Return the result of `step(lr=)` from `params` at `scale` times the rate, even if the model ignores `lr`."""
-    if scale == 1 or getattr(model, "_can_set_lr", True):
+    if scale == 1 or follows_lr(model):
         return step(lr=lr * scale)
     found, before = step(lr=lr), params.only("trained")
     moved = found.update.params.of_spec(params.spec, "the model after a step")

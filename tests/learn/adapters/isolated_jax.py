@@ -13,7 +13,7 @@ import pytest
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import dpsgd, fedavg
+from rolecall.architectures import dpsgd, fedavg, ssp
 from rolecall.learn import JaxModel
 from rolecall.learn.pytorch.notices import forget_warnings
 from tests.learn.adapters.common import (
@@ -147,3 +147,11 @@ def test_a_reset_that_discards_all_gradients_is_reported(caplog):
     model = JaxModel(np.zeros(4), squared_error, optax.MultiSteps(optax.sgd(0.1), 8))
     model.fit(model.parameters(), TARGETS)
     assert "keep_optimizer" in caplog.text
+
+
+def test_ssp_shortens_the_steps_of_an_optimizer_with_its_own_rate():
+    def train(optimizer, **rate):
+        model = JaxModel(init(jax.random.key(0)), loss, optimizer, state=("mean",))
+        return run(ssp, model, how={"engine": "sim"}, devices=[1, 0.3], **rate).final.values()
+
+    assert_close(train(optax.sgd(0.2)), train(optax.sgd, lr=0.2))

@@ -14,7 +14,7 @@ from keras import layers
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import allreduce, ditto, dpsgd, fedavg, fedprox, hermes, scaffold, selsync
+from rolecall.architectures import allreduce, ditto, dpsgd, fedavg, fedprox, hermes, scaffold, selsync, ssp
 from rolecall.learn import KerasModel
 from rolecall.learn.pytorch.notices import forget_warnings
 from tests.learn.adapters.common import (
@@ -210,3 +210,12 @@ def test_privacy_updates_batch_norm_statistics():
     model = make(0)
     plain, private = (run(fedavg, model, privacy=each).final for each in (None, "central(0, clip=1000)"))
     assert_close(private.values(), plain.values())
+
+
+def test_ssp_shortens_the_steps_of_an_optimizer_with_a_schedule():
+    model = make_regression()
+    expected = run(ssp, KerasModel(model), TARGETS, how={"engine": "sim"}, devices=[1, 0.3]).final
+    model.compile(keras.optimizers.SGD(keras.optimizers.schedules.ExponentialDecay(0.02, 1, 1.0)), "mse")
+    assert_close(
+        run(ssp, KerasModel(model), TARGETS, how={"engine": "sim"}, devices=[1, 0.3]).final.values(), expected.values()
+    )

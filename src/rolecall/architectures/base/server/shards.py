@@ -28,7 +28,7 @@ from rolecall.architectures.base.training.local import copy_states, restore_stat
 from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors
-from rolecall.learn.model import NO_TENSORS, scale_step
+from rolecall.learn.model import NO_TENSORS, follows_lr, scale_step
 
 
 class ShardState(msgspec.Struct):
@@ -241,7 +241,10 @@ class ShardCoordinator(rc.Extension, GradientServer):
     async def _step(self, lr: float, staleness: int, scale: float) -> None:
         if self._needs_whole_gradients():
             return await super()._step(lr, staleness, scale)
-        await self._all_shards.call(ParameterShard.step, lr, staleness, scale)
+        if scale == 1 or await self.compute(follows_lr, self.model, cost=0):  # an override may not take `scale`
+            await self._all_shards.call(ParameterShard.step, lr * scale, staleness)
+        else:
+            await self._all_shards.call(ParameterShard.step, lr, staleness, scale)
         self.progress.version += 1
 
     async def _apply_gradient(self, values: Tensors, buffers: Tensors, lr: float, staleness: int, scale: float) -> None:
