@@ -27,6 +27,15 @@ def is_runtime_protocol(cls: object) -> bool:
     return bool(getattr(cls, "_is_runtime_protocol", False))
 
 
+# ------------------------------------------------------------------------------------------------------------- imports
+
+
+def is_imported(name: str) -> bool:
+    """Return whether the import of a module has finished, without waiting for a thread that is importing it."""
+    spec = getattr(sys.modules.get(name), "__spec__", None)
+    return spec is not None and not getattr(spec, "_initializing", False)
+
+
 # -------------------------------------------------------------------------------------------------------------- random
 
 _SHARED: Any = getattr(random, "_inst", None)

@@ -20,6 +20,7 @@ from rolecall.core.errors import CallerError
 from rolecall.core.randomness import PrivateRandom
 from rolecall.core.tensor_buffers import Array, Part
 from rolecall.core.tensors import Tensors
+from rolecall.core.vector_math import initialize_vector_math
 from rolecall.learn.data.dataset import Dataset, Indices
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
@@ -62,6 +63,7 @@ _threads: list[int] = []
 
 def one_thread() -> None:
     """Let torch compute with one thread: two sum in another order, and so give other bits."""
+    initialize_vector_math()  # this thread may have imported torch only now, or belong to no run
     if (before := torch.get_num_threads()) != 1:  # the setting is per thread once a thread has used it
         _threads[:] = [before]
         torch.set_num_threads(1)

@@ -18,6 +18,7 @@ import anyio.to_thread
 
 from rolecall.core.context import PRIORITY, Batchable, Computation, Priority
 from rolecall.core.ids import RoleId
+from rolecall.core.vector_math import initialize_vector_math
 from rolecall.runtime.hosting.short_calls import LONG_S, NOT_RUN, SHORT_S, ShortCalls
 from rolecall.runtime.hosting.thread_queue import FRONT, ThreadQueue, take_place
 from rolecall.runtime.messaging.failures import contained
@@ -251,6 +252,7 @@ class Threads:
 
 def _run_timed(function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     """Call a function; in a traced run, note when it began and ended, by the clock that real event loops use."""
+    initialize_vector_math()
     times = COMPUTE_TIMES.get()
     if times is None:
         return function(*args)
