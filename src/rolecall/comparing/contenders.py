@@ -147,12 +147,17 @@ class BuiltApp:
                 raise RefusedKeyword(self.contender.name, key, self.refused[key])
             level = self.find_level(key)
             if level is None:
-                known = self.known_options()
-                hint = f"{nearest(key, known).strip()} Available: {', '.join(known)}".strip()
                 problem = f"{self.contender.name} has no parameter or option {key!r}"
-                raise ConfigError(f"{key}={value}", problem, hint=hint)
+                raise ConfigError(f"{key}={value}", problem, hint=suggest_options(key, self.known_options()))
             app = _set_parameter(app, key, value) if level == "builder" else _set_role_option(app, key, value)
         return app
+
+
+def suggest_options(key: str, known: Sequence[str]) -> str:
+    """Return the hint for an option that is not among the known ones."""
+    if key.startswith("objective."):
+        return "Every run needs an objective with this field. To vary objectives, give each its own values"
+    return f"{nearest(key, known).strip()} Available: {', '.join(known)}".strip()
 
 
 def call_builder(contender: Contender, model: Any, data: Any, options: Mapping[str, Any]) -> BuiltApp:

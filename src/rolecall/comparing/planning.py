@@ -22,7 +22,7 @@ from rolecall.architectures.base.families.common import CommonSettings
 from rolecall.architectures.base.families.model_checks import has_own_lr
 from rolecall.architectures.base.training.testers import HeldOutTester
 from rolecall.architectures.fedavg import WITHOUT_PRIVACY
-from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option
+from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option, suggest_options
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.options import declared_options
@@ -210,7 +210,7 @@ def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
     if not takers:
         known = list(dict.fromkeys(name for each in built for name in each.known_options()))
         who = f"{built[0].contender.name} has" if len(built) == 1 else "the contenders have"
-        hint = f"{nearest(key, known).strip()} Available: {', '.join(known)}".strip()
+        hint = suggest_options(key, known)
         raise ConfigError(f"{key}={describe(value)}", f"{who} no parameter or option {key!r}", hint=hint)
     names = [contender.name for contender in takers]
     packaged = {getattr(each.builder, "func", each.builder) for each in takers}

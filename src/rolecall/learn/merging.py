@@ -80,7 +80,9 @@ def update_fault(update: Update | Gradient, like: Tensors) -> str | None:
     for found in (values, update.extra if isinstance(update, Update) else buffers):
         if found and not found.isfinite():
             name = next((name for name, array in found.items() if not np.isfinite(array).all()), "?")
-            return f"tensor {name!r} holds values that are infinite or not a number"
+            is_float16 = name in found and found[name].dtype == np.float16
+            hint = " (float16 has a narrow range, too narrow for Adam; try bfloat16 or float32)" if is_float16 else ""
+            return f"tensor {name!r} holds values that are infinite or not a number{hint}"
     if update.loss is not None and not math.isfinite(update.loss):
         return f"its loss is {update.loss}"
     return metrics_fault(update.metrics) if isinstance(update, Update) else None

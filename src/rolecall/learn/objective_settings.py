@@ -63,8 +63,8 @@ def _rebuild(objective: Any, settings: Mapping[str, Any]) -> Any:
 
 
 def _convert(objective: Any, name: str, value: object) -> object:
-    """Return an override as the declared type; of a field that is None, nothing else tells the type."""
-    if value is None or getattr(objective, name) is not None:
+    """Return an override from or to None as the declared type; in any other, the former value has told the type."""
+    if (value is None) == (getattr(objective, name) is None):
         return value
     with suppress(NameError, TypeError):  # the annotation cannot be resolved, or msgspec does not support it
         declared = class_hints(type(objective), name)[0]
@@ -74,7 +74,7 @@ def _convert(objective: Any, name: str, value: object) -> object:
             if _is_none(value):
                 return None
             problem = f"found {value!r}, expected {type_name(declared)}"
-            hint = "" if isinstance(value, str) else "If it is meant as text, quote it"
+            hint = "" if isinstance(value, str | None) else "If it is meant as text, quote it"
             raise ConfigError(f"{type(objective).__name__}.{name}", problem, hint=hint) from None
     return value
 

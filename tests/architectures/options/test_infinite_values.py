@@ -50,3 +50,10 @@ def test_a_kept_model_may_have_a_causal_mask():
     net[0].register_buffer("mask", mask)
     net[2].register_buffer("mask", mask)
     assert train(moon, net).final["0.weight"].tolist() == train(moon, make_net()).final["0.weight"].tolist()
+
+
+def test_float16_is_named_when_adam_makes_it_infinite():
+    sites = [TensorDataset(X.half() / 1000, X.half() / 1000)] * 2
+    app = diloco.app(TorchModel(nn.Linear(2, 2).half(), loss="mse"), sites, rounds=1, local_steps=2)
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"float16.* bfloat16"):
+        rc.run_sync(app, engine="sim")

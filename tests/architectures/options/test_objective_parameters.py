@@ -205,3 +205,23 @@ def test_text_that_is_no_value_of_the_field_is_refused(override):
         rc.errors.RolecallError, match=rf"Capped.{override.partition('=')[0]}: found .*, expected .*None"
     ):
         run(Capped(), f"objective.{override}")
+
+
+class Limited(Capped):
+    weight: float = 0.5
+
+
+@pytest.mark.parametrize("text", ["null", "None"])
+def test_an_override_removes_a_number_only_from_an_optional_field(text):
+    SEEN.clear()
+    run(Limited(limit=2.0), f"objective.limit={text}")
+    assert set(SEEN) == {(None, None)}
+    with pytest.raises(rc.errors.RolecallError, match=r"Limited.weight: found None, expected float\.?$"):
+        run(Limited(), f"objective.weight={text}")
+
+
+@pytest.mark.parametrize("objectives", [[None, Limited()], [Limited(), None]])
+def test_a_sweep_over_objectives_says_where_their_fields_are_set(objectives):
+    vary = {"objective": objectives, "objective.weight": [0.1, 0.2]}
+    with pytest.raises(ConfigError, match="give each its own values"):
+        rc.compare([fedavg], model=small_net(), data=SITES, test=SITES[0], rounds=1, vary=vary)
