@@ -54,6 +54,19 @@ def test_a_round_of_gossip_reads_the_data_once() -> None:
     assert options(expand(application("gossip", WORK), seed=7))["local_steps"] == 19  # of 8 samples, for 144
 
 
+@pytest.mark.parametrize(
+    ("override", "changes"),
+    [
+        ("batch_size=16", {"batch_size": 16}),
+        ("clients=5", {"clients": 5}),
+        ("data.partition=sizes(9,9,9,9,9,9,9,9,9,9)", {"partition": "sizes(9,9,9,9,9,9,9,9,9,9)"}),
+    ],
+)
+def test_a_round_of_gossip_follows_overrides_as_it_follows_flags(override: str, changes: dict[str, object]) -> None:
+    flagged = application("gossip", structs.replace(WORK, **changes))
+    assert options(application("gossip", WORK, [override])) == options(flagged)
+
+
 def test_settings_are_for_parameters_or_else_for_options() -> None:
     app = expand(application("gossip", WORK, ["fanout=1", "deadline_s=2.5", "local_steps=3"]), seed=7)
     found = options(app)
@@ -86,6 +99,7 @@ def test_too_few_clients_for_the_parts_are_named() -> None:
         ("fedavg", {}, ["data.datset=digits"], "there is no parameter 'data.datset'. Did you mean 'data.dataset'?"),
         ("fedavg", {}, ["lr.x=3"], "there is no parameter 'lr.x'"),
         ("fedvag", {}, [], "there is no architecture 'fedvag'. Did you mean 'fedavg'?"),
+        ("allreduce", {}, [], "Did you mean 'ring-allreduce' or 'butterfly-allreduce' or 'tree-allreduce'?"),
         ("fedavg", {"model": "lenet"}, [], "there is no model 'lenet'. Did you mean 'lenet5'?"),
         ("fedavg", {}, ["fractoin=0.1"], "no parameter or option 'fractoin'. Did you mean 'fraction'?"),
         ("dpsgd", {}, ["adapt_first=nope"], "found 'nope', expected true or false"),

@@ -97,7 +97,9 @@ def _load(text: str, where: str, what: str) -> Any:
         return importing.load(f"{module.__name__}:{function}", f"{where}: {text}")
     if ":" in text:
         return importing.load(text, f"{where}: {text}", [str(Path.cwd())])
-    hint = f"{nearest(text, CATALOGUE).strip()} Available: {', '.join(CATALOGUE)}; or module:function".strip()
+    demos = [repr(name) for name, demo in CATALOGUE.items() if demo.module == text]
+    guess = f"Did you mean {' or '.join(demos)}?" if demos else nearest(text, CATALOGUE).strip()
+    hint = f"{guess} Available: {', '.join(CATALOGUE)}; or module:function".strip()
     raise ConfigError(where, f"there is no {what} {text!r}", hint=hint)
 
 

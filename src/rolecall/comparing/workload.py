@@ -140,8 +140,8 @@ def shared_work(work: Workload) -> SharedWork:
     return SharedWork(model=model_of(work), data=work.dataset, options=given)
 
 
-def contender_for(name: str, builder: str, work: Workload) -> Contender:
-    """Return a contender of the command, with its defaults."""
+def contender_for(name: str, builder: str, work: Workload, options: Mapping[str, Any] | None = None) -> Contender:
+    """Return a contender of the command, with its defaults for a run with these options."""
     contender = find_contender(name, builder, "rolecall compare")
     if work.tuned or builder not in CATALOGUE:
         return contender
@@ -149,8 +149,20 @@ def contender_for(name: str, builder: str, work: Workload) -> Contender:
     common = {key: value for key, value in _PAPER_SETTING.items() if key in demo and "fraction" in demo}
     defaults = {**demo, **_OTHER_SETTINGS.get(builder, common)}
     if builder == "gossip":  # one pass over the data, like a round of federated averaging
-        defaults["local_steps"] = math.ceil(total_samples(work) / work.clients / (work.batch_size or 32))
+        defaults["local_steps"] = _count_epoch_steps(work, options or {})
     return replace(contender, defaults=defaults)
+
+
+def _count_epoch_steps(work: Workload, options: Mapping[str, Any]) -> int:
+    """Return the steps of one pass over an average client's data. The builder refuses invalid options."""
+    size, clients, scheme = (read_option(key, options.get(key)) for key in ("batch_size", "clients", "partition"))
+    counts = {"batch_size": size, "clients": len(clients) if isinstance(clients, list) else clients}
+    changed = structs.replace(work, **{key: of for key, of in counts.items() if isinstance(of, int) and of > 0})
+    try:
+        samples = total_samples(structs.replace(changed, partition=scheme) if isinstance(scheme, str) else changed)
+    except ConfigError:
+        samples = total_samples(work)
+    return math.ceil(samples / changed.clients / (changed.batch_size or 32))
 
 
 def apply_dataset(work: Workload, overrides: Sequence[str]) -> tuple[Workload, dict[str, Any]]:
@@ -165,4 +177,4 @@ def application(name: str, work: Workload, overrides: Sequence[str] = (), seed: 
     `overrides` are as for `packaged`. Raises `ConfigError` for an unknown architecture, model or key.
     """
     work, options = apply_dataset(work, overrides)
-    return build_application(Variant(contender_for(name, name, work), options), shared_work(work), seed)
+    return build_application(Variant(contender_for(name, name, work, options), options), shared_work(work), seed)
