@@ -23,6 +23,7 @@ from rolecall.architectures.base.families.model_checks import has_own_lr
 from rolecall.architectures.base.training.testers import HeldOutTester
 from rolecall.architectures.fedavg import WITHOUT_PRIVACY
 from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option, suggest_options
+from rolecall.comparing.precedence import Given, Source, choose_options, warn_of_replaced
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.options import declared_options
@@ -109,8 +110,8 @@ def plan_variants(
     A key is `option`, for all contenders whose builder has it, or `name:option` (`name,name:option`) for some.
 
     Raises:
-        ConfigError: no contender has an option, several have it with meanings of their own, or one would defeat a
-            shared protection.
+        ConfigError: no contender has an option, several have it with meanings of their own, one would defeat a
+            shared protection, or one is a field of a swept objective.
     """
     names = [contender.name for contender in contenders]
     for key, values in vary.items():
@@ -134,16 +135,20 @@ def plan_variants(
             unprotected[each.name] = tuple(key for key in asked if key not in chosen and each.name not in takers[key])
             _check_unprotected(tried, unprotected[each.name])
     variants = []
+    given: dict[str, Given] = {}
     for each in contenders:
-        own = own_settings[each.name]
-        fixed = {key: value for key, value in general_settings.items() if each.name in takers[key]}
-        fixed = {key: value for key, value in fixed.items() if key not in each.bound} | own
-        swept = {key: values for key, values in general_vary.items() if each.name in takers[key]}
-        swept = {key: values for key, values in swept.items() if key not in own}
-        swept |= own_vary[each.name]
+        given[each.name] = {
+            Source.SHARED: {key: [value] for key, value in general_settings.items() if each.name in takers[key]},
+            Source.PARTIAL: {key: [value] for key, value in each.bound.items()},
+            Source.SHARED_SWEEP: {key: values for key, values in general_vary.items() if each.name in takers[key]},
+            Source.OWN: {key: [value] for key, value in own_settings[each.name].items()},
+            Source.OWN_SWEEP: own_vary[each.name],
+        }
+        fixed, swept = choose_options(given[each.name])
         for values in itertools.islice(itertools.product(*swept.values()), RUNS_MAX + 1):
             varied = dict(zip(swept, values, strict=True))
             variants.append(Variant(each, fixed | varied, varied, unprotected.get(each.name, ())))
+    warn_of_replaced(given)
     return variants
 
 

@@ -35,6 +35,9 @@ _SEPARATORS: Final = {".csv": ",", ".tsv": "\t"}
 class Comparison:
     """The results of `rc.compare`. Printing it shows the summary as a table, and `+` joins two comparisons.
 
+    `+` treats runs of one name as seeds of one experiment and does not compare their fixed settings, so give
+    contenders with different settings different names.
+
     Attributes:
         runs: one for each contender, combination of varied options, and seed.
         target: the value of the main metric to which `summary` reports the cost, if any.
