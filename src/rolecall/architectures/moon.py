@@ -39,14 +39,15 @@ class Contrastive(Objective):
         import torch
 
         watch = vars(context)[f"head {self.head}"]
-        own = watch.flatten(watch.read_input(outputs), inputs)
+        own = watch.read_input(outputs)
         if (previous := context.load_model("moon.previous")) is None:
             return None
         others = [watch.compute_input(model, inputs) for model in (context.received, previous)]
         if not own.requires_grad:
             warn_once("MOON has no effect: no trained layer precedes the head. Add a hidden layer, or give head=.")
             return None
-        similarities = torch.stack([torch.cosine_similarity(own, watch.flatten(other, inputs)) for other in others])
+        own, *others = (watch.flatten(each, inputs) for each in (own, *others))
+        similarities = torch.stack([torch.cosine_similarity(own, other) for other in others])
         return -self.mu * (similarities / self.temperature).log_softmax(0)[0].mean()
 
     def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:

@@ -64,7 +64,7 @@ def _pack_value(key: object, value: object) -> Tensors:
         return value.select({item: f"{name}|{item}" for item in value})
     if isinstance(value, torch.Tensor):
         return Tensors({name: value})
-    if isinstance(value, int | float | np.number):
+    if isinstance(value, int | float | np.number | np.bool_):
         return Tensors({f"{name}=": np.asarray(value)})
     if isinstance(value, Mapping):
         for item, found in value.items():

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import nn
 
-from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensor_buffers import Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import LOCAL, NO_TENSORS
@@ -44,9 +44,8 @@ class Entries(NamedTuple):
 
     def state(self, module: nn.Module, parts: Mapping[str, Part] | None = None) -> Tensors:
         """Return a copy of what travels of the module's state, or of the entries that `parts` names."""
-        values = module.state_dict(keep_vars=True)  # they are copied, so detaching each would be in vain
         parts = self.shared if parts is None else parts
-        return capture(values if len(parts) == len(values) else {name: values[name] for name in parts}, parts)
+        return capture(select_entries(module, parts), parts)
 
     def personal(self, module: nn.Module) -> Tensors:
         """Return a copy of the module's personal layers, under their names in the memory of a client."""
@@ -58,6 +57,17 @@ class Entries(NamedTuple):
         values = {name: (str(value.dtype)[6:], tuple(value.shape)) for name, value in module.state_dict().items()}
         known = (values.get(entry.name) == (entry.dtype, entry.shape) for entry in found.spec)
         return all(name in found for name in self.shared) and all(known)
+
+
+def select_entries(module: nn.Module, names: Iterable[str]) -> dict[str, Any]:
+    """Return entries of a module's state in the order of `names`, without copying or detaching them."""
+    values = module.state_dict(keep_vars=True)
+    try:
+        return {name: values[name] for name in names}
+    except KeyError as error:
+        problem = f"{type(module).__name__}: {error} is no longer in its state_dict() after training"
+        cure = "Prune or parametrize the module before the run, or undo that when training ends, as prune.remove() does"
+        raise CallerError(f"{problem}. {cure}.") from None
 
 
 def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, may_unfreeze: bool = True) -> Entries:

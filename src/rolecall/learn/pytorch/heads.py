@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from rolecall.core.errors import ConfigError
-from rolecall.learn.pytorch.internals import tree_leaves
+from rolecall.learn.pytorch.internals import tree_leaves, tree_map_only
 from rolecall.learn.pytorch.language import is_seq2seq
 from rolecall.learn.pytorch.losses import scores
 from rolecall.learn.pytorch.reading import Inputs, run
@@ -36,6 +36,7 @@ class HeadWatch:
         self._head = head
         self._inputs: dict[str, Any] = {}
         self._producers: dict[object, str] = {}
+        self._is_time_major: bool | None = None
         self._hooks = {name: self._watch(name, layer) for name, layer in layers.items()}
 
     def _watch(self, name: str, layer: nn.Module) -> torch.utils.hooks.RemovableHandle:
@@ -81,6 +82,18 @@ class HeadWatch:
 
     def compute_input(self, other: nn.Module, inputs: Inputs) -> torch.Tensor:
         """Run a copy of the module, and return the input of its head. Call `read_input` first."""
+        features = self._run_to_head(other, inputs)
+        samples = next((len(each) for each in tree_leaves(inputs) if torch.is_tensor(each) and each.ndim), None)
+        if self._is_time_major is None and features.ndim > 2 and features.shape[1] == samples:
+            size = 3 if samples == 2 else 2  # another batch size tells which dimension counts the samples
+            probe = tree_map_only(torch.Tensor, lambda x: x[[0] * size] if x.shape[:1] == (samples,) else x, inputs)
+            try:
+                self._is_time_major = self._run_to_head(other, probe).shape[:2] == (len(features), size)
+            except RuntimeError:  # the module has a fixed batch size
+                self._is_time_major = len(features) != samples
+        return features
+
+    def _run_to_head(self, other: nn.Module, inputs: Inputs) -> torch.Tensor:
         watch = HeadWatch(other, self._head)
         try:
             return watch.read_input(run(other, inputs))
@@ -89,7 +102,8 @@ class HeadWatch:
                 hook.remove()
 
     def flatten(self, features: torch.Tensor, inputs: Inputs) -> torch.Tensor:
-        """Return a row for each sample, with zeros for the tokens that the `attention_mask` of the inputs excludes."""
+        """Return a row for each sample, with zeros outside the `attention_mask`. Call `compute_input` first."""
+        features = features.transpose(0, 1) if self._is_time_major else features
         mask = inputs.get("attention_mask") if isinstance(inputs, Mapping) and not is_seq2seq(self._module) else None
         if isinstance(mask, torch.Tensor) and mask.shape == features.shape[:-1]:
             features = features.masked_fill(mask[..., None] == 0, 0)

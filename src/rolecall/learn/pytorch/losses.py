@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, ClassVar, TypeAlias
 
 import torch
@@ -14,6 +15,7 @@ from torch import nn
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.learn.data.access import reveal
 from rolecall.learn.pytorch.language import is_causal_lm, is_transformers_model
+from rolecall.learn.pytorch.notices import warn_once
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -221,6 +223,22 @@ class Classes(Criterion):
         return f"{found}. Number the labels from 0, and give the last layer an output for each. {_TABLE_CLASSES}"
 
 
+class _AssumedClasses(Classes):
+    """The default loss. Nobody has said that the targets are classes, so those of a regression get a warning."""
+
+    def _probabilities(self, targets: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        shares = super()._probabilities(targets, dtype)
+        sums = targets.sum(-1 if targets.ndim == 3 else 1)
+        with suppress(RuntimeError):  # values cannot be read under `vmap`
+            if (targets < 0).any() | (((sums - 1).abs() > 0.05) & (sums != 0)).any():  # zeros are padding
+                warn_once(
+                    "The default loss, cross_entropy, treats each row of targets as probabilities of classes, but "
+                    "these are negative or do not add up to 1. Give loss='mse' to TorchModel for regression, 'bce' for "
+                    "multi-label data, or 'cross_entropy' to keep it."
+                )
+        return shares
+
+
 class OwnLoss(Criterion):
     """The loss that a module computes itself, as those of `transformers` do, or else that between classes.
 
@@ -231,7 +249,7 @@ class OwnLoss(Criterion):
     def __init__(self, *, has_token_scores: bool = False) -> None:
         super().__init__("cross_entropy", F.cross_entropy)
         self._has_token_scores = has_token_scores
-        self._classes = Classes(self.name, self._function)
+        self._classes = _AssumedClasses(self.name, self._function)
         self.ignored_label = self._classes.ignored_label
 
     def __call__(self, outputs: Any, targets: Any) -> torch.Tensor:

@@ -202,4 +202,7 @@ def _freeze(
         if name not in frozen:
             parameter.requires_grad_(False)
     module.eval()
+    for layer in module.modules():
+        if isinstance(layer, nn.TransformerEncoder):
+            layer.use_nested_tensor = False  # that path gives zeros for padding, unlike `net` in training
     return module

@@ -572,6 +572,7 @@ class TorchModel:
         """
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.client_state import pack_state
+        from rolecall.learn.pytorch.internals import count_writes
         from rolecall.learn.pytorch.minimizing import warn_of_short_training
         from rolecall.learn.pytorch.opacus_noise import require_plain_gradients
 
@@ -589,7 +590,9 @@ class TorchModel:
             parameters = lent.list_parameters()
             if any(hasattr(parameter, "grad_sample") for parameter in parameters):
                 require_plain_gradients(self._optimizer(parameters.copy(), 0.1))
+            writes = [*map(count_writes, parameters)]
             samples, loss = backward(lent, steering, data, batch_size, step, seed)
+            training.warn_of_lost_writes(module, parameters, writes)
             if call:
                 warn_of_short_training(call, 0)
                 steering.add(module.parameters())

@@ -6,7 +6,7 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from itertools import chain, groupby, islice
@@ -25,12 +25,14 @@ from rolecall.learn.data.dataset import Dataset, Indices
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
 from rolecall.learn.pytorch.drawing import DrawStream
-from rolecall.learn.pytorch.internals import BatchNorm
+from rolecall.learn.pytorch.entries import select_entries
+from rolecall.learn.pytorch.internals import BatchNorm, count_writes
 from rolecall.learn.pytorch.language import is_causal_lm, is_seq2seq
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
 from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import WorkingCopy, memories
+from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.opacus_noise import warn_of_penalties
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
@@ -78,7 +80,7 @@ def give_back_threads() -> None:
 def buffers(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
     """Return a copy of the module's persistent buffers."""
     kept = {name: part for name, part in parts.items() if part in ("statistics", "counter")}
-    return capture({name: value for name, value in module.state_dict().items() if name in kept} if kept else {}, kept)
+    return capture(select_entries(module, kept) if kept else {}, kept)
 
 
 def has_batch_norm(module: nn.Module) -> bool:
@@ -187,11 +189,23 @@ def compute_gradients(
     return value
 
 
+def warn_of_lost_writes(module: nn.Module, parameters: Sequence[nn.Parameter], writes: Sequence[int]) -> None:
+    """Warn if a trained parameter has been written to since `writes` were counted: a gradient does not carry that."""
+    for parameter, before in zip(parameters, writes, strict=True):
+        if count_writes(parameter) != before and parameter.requires_grad:
+            name = next((name for name, each in module.named_parameters() if each is parameter), "a parameter")
+            warn_once(
+                f"{type(module).__name__}: training changes {name!r} in place, as nn.Embedding(max_norm=) does. Only "
+                "gradients are sent, so that change is lost. Use an architecture that sends models, such as fedavg."
+            )
+            return
+
+
 def read_gradients(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
     """Return a copy of the module's gradients by the names of `parts`, with zeros for what has none."""
     found = dict(module.named_parameters(remove_duplicate=False))
     found = {name: parameter for name, parameter in found.items() if parts.get(name) == "trained"}
-    values = {name: _gradient_of(found.get(name), like) for name, like in module.state_dict().items() if name in parts}
+    values = {name: _gradient_of(found.get(name), like) for name, like in select_entries(module, parts).items()}
     return capture(values, parts)
 
 
