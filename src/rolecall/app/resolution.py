@@ -338,7 +338,8 @@ class RoleChecks:
         for option, value in options.items():
             if option in named:
                 if problem := signature.misfit(option, value):
-                    yield problem, "", option
+                    is_word = isinstance(value, str) and value.lower() == "none"
+                    yield problem, "For no value, write null" if is_word else "", option
             elif not signature.takes_any:
                 hint = nearest(option, named) + few("options", list(named))
                 yield f"{name} takes no option {option!r}", hint, option

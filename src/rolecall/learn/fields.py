@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+from functools import lru_cache
 from numbers import Real
-from typing import TYPE_CHECKING, Any, dataclass_transform
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Any, Union, dataclass_transform, get_args, get_origin
 
+from rolecall.core.annotations import class_hints
 from rolecall.core.errors import DeclarationError
 from rolecall.core.options import REQUIRED, Option, require
 
@@ -41,6 +44,7 @@ class WithFields:
 
         def __setattr__(self, name, value):
             _check_option(self, name, value)
+            _check_type(self, name, value)
             super().__setattr__(name, value)
 
 
@@ -64,6 +68,32 @@ def _check_option(owner: object, name: str, value: object) -> None:
         is_valid = not isinstance(value, str) and (isinstance(value, Real) or not isinstance(declared.default, Real))
         require(owner, name, value, is_valid, declared.hint or "Give a number")
     declared.check(owner, name, value)
+
+
+def _check_type(owner: object, name: str, value: Any) -> None:
+    """Raise `ConfigError` for text or an unfit number in a field of bools or numbers; other objects may stand in."""
+    cls: type = type(owner)
+    if not isinstance(value, str | Real) or not (kinds := _find_number_types(cls, name)):
+        return
+    number: Any = None if isinstance(value, str) else value
+    if float in kinds:
+        expected, is_valid = "a number", number is not None
+    elif int in kinds:
+        expected, is_valid = "an integer", number is not None and not float(number) % 1 > 0  # inf means never
+    else:
+        expected, is_valid = "True or False", number in (0, 1)
+    require(owner, name, value, is_valid, f"Give {expected}{', or None' if NoneType in kinds else ''}")
+
+
+@lru_cache(maxsize=1024)
+def _find_number_types(cls: type, name: str) -> frozenset[type]:
+    """Return the types of a field that is annotated with only bool, int, float and None; none for any other."""
+    try:
+        hint = class_hints(cls, name)[0]
+        kinds = frozenset(get_args(hint) if get_origin(hint) in (Union, UnionType) else [hint])
+    except Exception:  # it has no annotation, or one that only type checkers can resolve
+        return frozenset()
+    return kinds if kinds <= {bool, int, float, NoneType} and kinds != {NoneType} else frozenset()
 
 
 def _find_new_defaults(cls: Any) -> dict[str, Any]:

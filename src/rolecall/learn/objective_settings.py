@@ -28,7 +28,8 @@ def read_settings(objective: Any) -> dict[str, Any]:
     is_generated = "__dataclass_fields__" in vars(constructing)
     if not is_generated or set(names) != inspect.signature(type(objective)).parameters.keys():
         return {}
-    values = {name: getattr(objective, name) for name in names}
+    held = ((name, getattr(objective, name)) for name in names)
+    values = {name: value.item() if isinstance(value, np.number | np.bool_) else value for name, value in held}
     return {name: value for name, value in values.items() if type(value) in _PLAIN and "$" not in str(value)}
 
 

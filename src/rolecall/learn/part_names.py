@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import copy
+import difflib
+import inspect
 from typing import Any, Final
 
 from rolecall.core.errors import ConfigError
 from rolecall.learn import merging
 from rolecall.learn.codecs.text import Makers, build
-from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives
-from rolecall.learn.transforms import ClipNorm, Scale, SignFlip, Transform
+from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives, overrides
+from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.transforms import STAGES, ClipNorm, Scale, SignFlip, Transform
 
 _RULES: Final[Makers] = {
     "weighted_mean": merging.WeightedMean,
@@ -46,17 +50,32 @@ def read_server_optimizer(given: Any) -> Any:
 
 def read_objectives(given: object) -> list[Objective]:
     """Like `list_objectives`, but an objective may also be text."""
-    return list_objectives(_build_each(given, "objective", {"proximal_term": ProximalTerm}))
+    items = list_objectives(_build_each(given, "objective", {"proximal_term": ProximalTerm}))
+    for each in items:
+        _warn_of_misspelled_methods(each, [name for name in _list_methods(Objective) if not overrides(each, name)])
+    return items
 
 
 def read_transforms(given: object) -> tuple[Transform, ...]:
-    """Return a tuple of transforms, given None, one or several; raise `ConfigError` for anything else."""
+    """Return shallow copies of the transforms, given None, one or several; raise `ConfigError` for anything else."""
     items = _build_each(given or None, "transforms", {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale})
     for each in items:
         if not isinstance(require_instance("transforms", each), Transform):
             hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
             raise ConfigError("transforms", f"found {each!r}", hint=hint)
-    return tuple(items)
+        _warn_of_misspelled_methods(each, [stage for stage in STAGES if stage not in each.list_stages()])
+    return tuple(map(copy.copy, items))
+
+
+def _warn_of_misspelled_methods(part: object, unused: list[str]) -> None:
+    """Warn of each method whose name is almost that of one of the `unused` hooks."""
+    for name in _list_methods(type(part)):
+        if name not in unused and (meant := difflib.get_close_matches(name, unused, n=1, cutoff=0.85)):
+            warn_once(f"{type(part).__name__}.{name} is not a method that rolecall calls. Did you mean {meant[0]!r}?")
+
+
+def _list_methods(cls: type) -> list[str]:
+    return [name for name in dir(cls) if not name.startswith("_") and inspect.isfunction(getattr(cls, name, None))]
 
 
 def _build_each(given: object, kind: str, makers: Makers) -> list[Any]:

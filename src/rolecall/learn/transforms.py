@@ -81,7 +81,10 @@ class ClipNorm(Transform):
     on_client = on_result = on_server
 
     def list_stages(self) -> list[Stage]:
-        return [stage for stage in STAGES if stage == f"on_{self.on}"]
+        """Return the stage that `on` names, and any other for which a subclass has a separate method."""
+        cls, chosen = type(self), f"on_{self.on}"
+        shared = ClipNorm.on_server, getattr(cls, chosen)
+        return [stage for stage in STAGES if stage == chosen or getattr(cls, stage) not in shared]
 
 
 class _Attack(Transform):

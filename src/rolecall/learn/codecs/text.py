@@ -38,7 +38,8 @@ def build(text: str, kind: str, makers: Makers, arguments: Makers, protocol: typ
     except RolecallError:
         raise
     except (SyntaxError, RecursionError, MemoryError) as error:
-        raise ConfigError(where, "it is not a name or a call", hint="Write it like topk(0.1)") from error
+        cut = ". In a list, quote each item that contains a comma" if text.count("(") > text.count(")") else ""
+        raise ConfigError(where, "it is not a name or a call", hint=f"Write it like topk(0.1){cut}") from error
     except (ValueError, TypeError) as error:
         raise ConfigError(where, str(error)) from error
 

@@ -1,0 +1,147 @@
+"""Mistakes in the fields and methods of objectives and transforms, which must not pass silently."""
+
+from __future__ import annotations
+
+import math
+from typing import Optional
+
+import numpy as np
+import pytest
+import torch
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.errors import ConfigError
+from rolecall.learn import ArrayDataset, ClipNorm, Objective, ProximalTerm, Transform
+from rolecall.learn.pytorch.notices import forget_warnings
+from tests.architectures.conftest import small_net, small_shards
+
+SITES = [ArrayDataset(x, y, 3) for x, y in small_shards()[:2]]
+
+
+def build(**options):
+    return fedavg.app(small_net(), SITES, test=SITES[0], rounds=1, batch_size=5, seed=1, **options)
+
+
+def run(app, *overrides):
+    return rc.run_sync(app, engine="sim", overrides=overrides).final
+
+
+class Penalty(Objective):
+    weight: float = 0.1
+    every: int = 1
+    on: bool = True
+    limit: Optional[float] = None  # noqa: UP045
+    size: int | str = "auto"
+    unknown: Undefined = None  # noqa: F821
+
+    def penalty(self, net, inputs, outputs, context):
+        return self.weight * outputs.square().mean()
+
+
+class Shrink(Transform):
+    on: bool | None = True
+
+    def on_server(self, change, context):
+        return change * 0.5
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "hint"),
+    [
+        ("on", "false", "True or False"),
+        ("on", 0.5, "True or False"),
+        ("weight", "0.1", "a number"),
+        ("every", "2", "an integer"),
+        ("every", np.float32(2.5), "an integer"),
+        ("limit", "none", "a number, or None"),
+    ],
+)
+def test_a_field_refuses_a_value_of_another_type(name, value, hint):
+    with pytest.raises(ConfigError, match=rf"Penalty: {name} is .*Give {hint}\.$"):
+        Penalty(**{name: value})
+    with pytest.raises(ConfigError, match=hint):
+        setattr(Penalty(), name, value)
+
+
+def test_a_field_accepts_what_stands_for_its_type():
+    accepted = {
+        "weight": [1, np.float32(1), torch.tensor(1.0), math.sqrt, None],
+        "every": [np.int64(2), 2.0, math.inf, torch.tensor(2)],
+        "on": [0, 1, np.True_],
+        "size": ["all"],
+        "unknown": ["text"],
+    }
+    for name, values in accepted.items():
+        assert all(getattr(Penalty(**{name: value}), name) is value for value in values)
+
+
+@pytest.mark.parametrize(("keyword", "name"), [("objective", "Penalty"), ("transforms", "Shrink")])
+def test_a_word_in_text_is_refused_for_a_bool(keyword, name):
+    with pytest.raises(ConfigError, match="on is 'no'"):
+        build(**{keyword: f"{__name__}:{name}(on=no)"})
+
+
+def test_an_override_with_a_fraction_is_refused_for_an_int():
+    with pytest.raises(rc.errors.RolecallError, match=r"every is 2\.5"):
+        run(build(objective=Penalty()), "objective.every=2.5")
+
+
+def test_a_numpy_scalar_in_a_field_is_a_parameter():
+    app = build(objective=ProximalTerm(np.float64(0.1)))
+    assert run(app, "objective.mu=2") == run(build(objective=ProximalTerm(2)))
+
+
+def test_a_subclass_of_clip_norm_acts_in_the_stage_that_it_overrides():
+    class Freeze(Transform):
+        def on_result(self, change, context):
+            return change * 0
+
+    class Both(ClipNorm):
+        on_result = Freeze.on_result
+
+    assert Both().list_stages() == ["on_server", "on_result"]
+    assert run(build(transforms=[Both()])) == run(build(transforms=[Freeze()]))
+
+
+def test_a_subclass_of_clip_norm_with_one_method_for_all_stages_acts_in_the_chosen_one():
+    class Other(ClipNorm):
+        on_client = on_server = on_result = Shrink.on_server
+
+    assert Other(on="client").list_stages() == ["on_client"]
+
+
+@pytest.mark.parametrize(
+    ("keyword", "base", "name", "meant"),
+    [
+        ("transforms", Shrink, "on_results", "on_result"),
+        ("transforms", ClipNorm, "on_clients", "on_client"),
+        ("objective", Penalty, "on_starts", "on_start"),
+        ("objective", Penalty, "adjust_gradient", "adjust_gradients"),
+        ("transforms", Shrink, "on_servers", None),
+        ("transforms", Shrink, "_on_result", None),
+        ("objective", ProximalTerm, "l2_penalty", None),
+    ],
+)
+def test_a_method_named_almost_like_an_unused_hook_is_reported(caplog, keyword, base, name, meant):
+    forget_warnings()
+    build(**{keyword: [type("Own", (base,), {name: lambda self: None})()]})
+    expected = f"Own.{name} is not a method that rolecall calls. Did you mean {meant!r}?"
+    assert caplog.messages == ([expected] if meant else [])
+
+
+def test_an_application_keeps_the_fields_that_a_transform_had_when_it_was_built():
+    clip = ClipNorm(0.01)
+    app = build(transforms=[clip])
+    clip.limit = 10.0
+    assert run(app) == run(build(transforms=[ClipNorm(0.01)])) != run(build(transforms=[clip]))
+
+
+def test_an_item_that_yaml_has_split_at_a_comma_gets_a_hint():
+    with pytest.raises(ConfigError, match="quote each item"):
+        build(transforms=["clip_norm(0.5", "on=client)"])
+
+
+def test_none_for_an_option_that_is_none_gets_a_hint():
+    with pytest.raises(ConfigError, match="null"):
+        run(build(), "deadline_s=none")
