@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import inspect
 import logging
-import re
 from collections.abc import Callable
 from typing import Any
 
 from msgspec import structs
 
 from rolecall.app import importing, structure
-from rolecall.app.conversion import app_of, leaves, tree_of
+from rolecall.app.conversion import app_of, tree_of
 from rolecall.app.expansion import expand, with_presets
 from rolecall.app.population import sample_roles, samples_of
 from rolecall.app.resolution import checked_alone, final_role
 from rolecall.app.spec import App, OnFailure, RoleSpec, SourceMap, with_fields
+from rolecall.app.values import find_references
 from rolecall.core.annotations import signature_of
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError
@@ -115,8 +115,7 @@ def _change_roles(app: App, roles: str, change: Callable[[App, RoleId, RoleSpec]
 
 def _referenced(app: App) -> set[str]:
     """Return the parameters, or groups of them, that an application refers to."""
-    texts = (part for path, value in leaves(tree_of(app), ()) for part in (*path, value) if isinstance(part, str))
-    return {name for text in texts for name in re.findall(r"\$\{\s*([^{}.\s]+)", text)}
+    return {name.partition(".")[0] for name in find_references(tree_of(app))}
 
 
 def _changed(whole: App, id: RoleId, old: RoleSpec, role: Any, options: dict[str, Any]) -> RoleSpec:

@@ -7,6 +7,7 @@ variable `app`; a directory stands for the `app.yaml` or `app.py` in it.
 from __future__ import annotations
 
 import codecs
+import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -28,11 +29,20 @@ from rolecall.app.conversion import (
 )
 from rolecall.app.saved_objects import pack_small_object
 from rolecall.app.spec import App, KeyPath, SourceMap, with_source
-from rolecall.app.values import ReferenceWithDefault, plain, separate_own_parameters
+from rolecall.app.values import (
+    ReferenceWithDefault,
+    choose_defaults,
+    find_references,
+    list_parameters,
+    plain,
+    separate_own_parameters,
+)
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.file_formats import warn_of_other_format
 from rolecall.core.files import write_whole
+
+logger = logging.getLogger(__name__)
 
 INCLUDES_LIMIT = 10  # how deep one file may include another
 
@@ -51,8 +61,23 @@ def load(path: str | os.PathLike[str]) -> App:
     found = _found(Path(path))
     if found.suffix.lower() == ".py":
         return _from_python(found)
-    document = _read(found, ())
-    return app_of(document.tree, SourceMap(str(found), document.locations, str(found.resolve().parent)))
+    added: set[str] = set()
+    document = _read(found, (), added)
+    app = app_of(document.tree, SourceMap(str(found), document.locations, str(found.resolve().parent)))
+    if added:
+        _warn_of_unused(app, added, find_references(document.tree))
+    return app
+
+
+def _warn_of_unused(app: App, added: set[str], references: set[str]) -> None:
+    """Warn of each of the `added` parameters that no reference names, alone or with its group."""
+    names = list(list_parameters(app.parameters))
+    used = [name for name in names if any(f"{name}.".startswith(f"{each}.") for each in references)]
+    for name in names:
+        if name in added and name not in used:
+            where = app.source.where(("parameters", *name.split(".")))
+            hint = nearest(name, used) or " If it is a builder's keyword, give it to the builder and save again."
+            logger.warning("%s: nothing refers to this parameter, so it has no effect.%s", where, hint)
 
 
 def _found(path: Path) -> Path:
@@ -80,8 +105,11 @@ def _nearest_file(path: Path) -> str:
 # ---------------------------------------------------------------------------------------------------------------- YAML
 
 
-def _read(path: Path, including: tuple[Path, ...]) -> Document:
-    """Return a file's tree, merged over those of the files it includes; `including` are the files above it."""
+def _read(path: Path, including: tuple[Path, ...], added: set[str]) -> Document:
+    """Return a file's tree, merged over those of the files it includes; `including` are the files above it.
+
+    `added` collects the parameters that a file adds to those it includes, or to an application included before it.
+    """
     try:
         if path.stat().st_size > BYTES_LIMIT:
             raise ConfigError(str(path), f"the file is larger than {BYTES_LIMIT:,} bytes")
@@ -99,8 +127,17 @@ def _read(path: Path, including: tuple[Path, ...]) -> Document:
     for index, name in enumerate(names):
         key: KeyPath = ("include", index) if isinstance(include, list) else ("include",)
         circle = (*including, path.resolve())
-        below = _over(below, _read(_included(path.parent / name, key, source, circle), circle))
+        included = _read(_included(path.parent / name, key, source, circle), circle, added)
+        if "roles" in below.tree:
+            added |= _find_parameters(included.tree) - _find_parameters(below.tree)
+        below = _over(below, included)
+    if names:
+        added |= _find_parameters(tree) - _find_parameters(below.tree)
     return _over(below, Document(tree, locations))
+
+
+def _find_parameters(tree: dict[str, Any]) -> set[str]:
+    return set(list_parameters(found)) if isinstance(found := tree.get("parameters"), dict) else set()
 
 
 def _decode(content: bytes, path: Path) -> str:
@@ -224,7 +261,7 @@ def _live(value: Any) -> dict[str, Any]:
 
 def written(app: App, marker: Marker = _live) -> dict[str, Any]:
     """Return an application as the tree of its file, each live object replaced by its `marker`."""
-    tree = tree_of(app) if app.is_expanded else separate_own_parameters(tree_of(app))
+    tree = tree_of(app) if app.is_expanded else choose_defaults(separate_own_parameters(tree_of(app)))
     for _, value in () if app.is_expanded else leaves(tree.get("roles", {}), ()):
         if isinstance(value, ReferenceWithDefault) and value[2:-1] not in tree.get("parameters", {}):
             tree["parameters"] = {**tree.get("parameters", {}), value[2:-1]: value.default}  # a file has no defaults
