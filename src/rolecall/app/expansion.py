@@ -40,15 +40,7 @@ from rolecall.app.spec import (
     with_fields,
     with_source,
 )
-from rolecall.app.values import (
-    Substitution,
-    ValueScope,
-    choose_defaults,
-    overridden,
-    plain,
-    resolved,
-    separate_own_parameters,
-)
+from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved, separate_own_parameters
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern, matches, order_as_listed
@@ -140,9 +132,10 @@ def _seed(app: App, given: int | None) -> int:
 def _substituted(app: App, overrides: Iterable[str]) -> App:
     """Return the application with its parameters overridden and replaced, and its types checked again."""
     parameters = monitor_main_metric(app, overridden(app.parameters, overrides))
-    tree = choose_defaults({**separate_own_parameters(tree_of(app)), "parameters": parameters})
-    substitution = Substitution(tree["parameters"], app.source)
-    tree = substitution.of({**tree, "presets": _presets(app)}, ())
+    substitution = Substitution(parameters, app.source)
+    tree = substitution.of(
+        {**separate_own_parameters(tree_of(app)), "parameters": parameters, "presets": _presets(app)}, ()
+    )
     return app_of(tree, app.source.moved(substitution.origins))
 
 

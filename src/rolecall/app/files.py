@@ -29,14 +29,7 @@ from rolecall.app.conversion import (
 )
 from rolecall.app.saved_objects import pack_small_object
 from rolecall.app.spec import App, KeyPath, SourceMap, with_source
-from rolecall.app.values import (
-    ReferenceWithDefault,
-    choose_defaults,
-    find_references,
-    list_parameters,
-    plain,
-    separate_own_parameters,
-)
+from rolecall.app.values import ReferenceWithDefault, find_references, list_parameters, plain, separate_own_parameters
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.file_formats import warn_of_other_format
@@ -261,7 +254,7 @@ def _live(value: Any) -> dict[str, Any]:
 
 def written(app: App, marker: Marker = _live) -> dict[str, Any]:
     """Return an application as the tree of its file, each live object replaced by its `marker`."""
-    tree = tree_of(app) if app.is_expanded else choose_defaults(separate_own_parameters(tree_of(app)))
+    tree = tree_of(app) if app.is_expanded else separate_own_parameters(tree_of(app))
     for _, value in () if app.is_expanded else leaves(tree.get("roles", {}), ()):
         if isinstance(value, ReferenceWithDefault) and value[2:-1] not in tree.get("parameters", {}):
             tree["parameters"] = {**tree.get("parameters", {}), value[2:-1]: value.default}  # a file has no defaults

@@ -21,14 +21,13 @@ import os
 import random
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from functools import partial
 from typing import Any
 
 import msgspec
 
 from rolecall.app import importing
 from rolecall.app.conversion import is_form, is_numbers, is_packed, is_quoted, leaves, read_value, shown
-from rolecall.app.spec import App, KeyPath, SourceMap, dotted, with_fields
+from rolecall.app.spec import KeyPath, SourceMap, dotted
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import seed_for
 
@@ -94,7 +93,7 @@ def _fitting(old: Any, new: Any, text: str, where: str) -> Any:
         return new if isinstance(new, str) else text
     if isinstance(new, (dict, str)) and "$" in str(new):
         return new
-    if type(old) in (int, float, DependentDefault) and text.lower() in ("null", "none"):
+    if type(old) in (int, float) and text.lower() in ("null", "none"):
         return None  # the declaration of the option that refers to it decides whether that is allowed
     for kind, expected in ((bool, "true or false"), ((int, float), "a number"), (list, "a list")):
         if isinstance(old, kind):
@@ -146,33 +145,6 @@ class ReferenceWithDefault(str):
         reference = cls(f"${{{name}}}")
         reference.default = default
         return reference
-
-
-class DependentDefault(int):
-    """A parameter that a builder has chosen by `choose`, whose keywords are other parameters, which may change."""
-
-    choose: partial[int]
-
-
-def with_dependent_default(app: App, name: str, choose: partial[int]) -> App:
-    """Return an application whose parameter `name` follows the keywords of `choose`, until it is set itself."""
-    if type(app.parameters.get(name)) is not int:
-        return app
-    default = DependentDefault(app.parameters[name])
-    default.choose = choose
-    return with_fields(app, parameters={**app.parameters, name: default})
-
-
-def choose_defaults(tree: dict[str, Any]) -> dict[str, Any]:
-    """Return an application's tree with each `DependentDefault` chosen for the present parameters."""
-    parameters = tree.get("parameters", {})
-    for name, default in parameters.items():
-        if isinstance(default, DependentDefault):
-            values = (value for _, value in leaves(tree.get("roles", {}), ()))
-            used = {value[2:-1] for value in values if isinstance(value, ReferenceWithDefault)} & parameters.keys()
-            chosen = default.choose(**{key: parameters[key] for key in default.choose.keywords if key in used})
-            tree = {**tree, "parameters": {**tree["parameters"], name: chosen}}
-    return tree
 
 
 def separate_own_parameters(tree: dict[str, Any]) -> dict[str, Any]:

@@ -11,7 +11,6 @@ from functools import partial
 from typing import ClassVar, Unpack
 
 import rolecall as rc
-from rolecall.app.values import with_dependent_default
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
@@ -90,16 +89,11 @@ def _check_budget(who: str, budget_s: float | None, epochs: int | None) -> None:
         raise ConfigError(who, f"epochs={epochs} contradicts budget_s={budget_s}", hint="Give one of them")
 
 
-def _choose_steps(usual: int, budget_s: float | None, epochs: int | None) -> int:
-    return 1 if epochs is not None else usual if budget_s is None else MAX_STEPS
-
-
 def _assemble(build: Build) -> rc.App:
     _check_budget(build.name, build["budget_s"], build["epochs"])
-    choose = partial(_choose_steps, build.defaults["local_steps"], budget_s=build["budget_s"], epochs=build["epochs"])
-    build.defaults["local_steps"] = choose()
-    app = assemble_groups(build)
-    return app if "local_steps" in build.given else with_dependent_default(app, "local_steps", choose)
+    if build["budget_s"] is not None or build["epochs"] is not None:
+        build.defaults["local_steps"] = MAX_STEPS if build["epochs"] is None else 1
+    return assemble_groups(build)
 
 
 PRSGD = GROUPS.variant(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import math
 import os
 import random
@@ -15,7 +14,6 @@ from msgspec import structs
 from torch import nn
 
 import rolecall as rc
-from rolecall.app import expansion
 from rolecall.architectures import allreduce, cosgd, diloco, dpsgd, easgd, fedavg, gossip_pga, prsgd, selsync
 from rolecall.architectures.base.training.budget import steps_within
 from rolecall.comparing.workload import packaged
@@ -140,27 +138,6 @@ def test_the_steps_in_a_budget_follow_the_speed_of_the_device():
     history = run(build(prsgd, data=[DATA[2]] * 2, devices=[1, 0.25], budget_s=0.5, local_steps=10**6, rounds=1))
     fast, slow = (logged(history, "steps", f"node{number}/worker")[0][1] for number in (1, 2))
     assert slow > 1 and fast // 4 == slow
-
-
-@pytest.mark.parametrize(
-    ("given", "changes", "steps"),
-    [
-        ({}, {"budget_s": 3.0}, 1000),
-        ({}, {"epochs": 2}, 1),
-        ({}, {"local_steps": 8, "budget_s": 3.0}, 8),
-        ({"local_steps": 8}, {"budget_s": 3.0}, 8),
-        ({"budget_s": 3.0}, {"budget_s": None}, 8),
-        ({"epochs": 2}, {"epochs": None}, 8),
-    ],
-)
-def test_an_override_changes_the_default_of_local_steps_as_the_keyword_does(given, changes, steps):
-    def expand(options, overrides=()):
-        return expansion.expand(prsgd.app(rc.learn.LogisticRegression, "digits", seed=1, **options), overrides)
-
-    found = expand(given, [f"{name}={json.dumps(value)}" for name, value in changes.items()])
-    assert found.parameters == expand(given | changes).parameters
-    for value in found.parameters["local_steps"], found.roles["node1"]["worker"].options["local_steps"]:
-        assert value == steps and type(value) is int
 
 
 async def test_a_budget_on_the_real_clock_allows_one_step_at_least_and_the_limit_at_most():
