@@ -10,13 +10,21 @@ from rolecall.architectures import fedavg
 from rolecall.comparing.contenders import OptionText, find_contender
 from rolecall.comparing.planning import SharedWork, build_application, plan_variants
 from rolecall.errors import ConfigError
-from rolecall.learn import MLP, ClipNorm, ProximalTerm, SignFlip
+from rolecall.learn import MLP, ClipNorm, ProximalTerm, SignFlip, Transform
 
 pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 
 WORK = SharedWork(model=MLP, data="digits", options={"clients": 2})
 ATTACK, DEFENCE = SignFlip([1], 10), ClipNorm(0.1)
+
+
+class Times(Transform):
+    def __init__(self, factor):  # so `repr` does not show it
+        self.factor = factor
+
+    def on_server(self, change, context):
+        return change * self.factor
 
 
 def plan(bound, settings, vary):
@@ -26,14 +34,18 @@ def plan(bound, settings, vary):
 
 @pytest.mark.parametrize(
     ("key", "bound", "shared"),
-    [("transforms", [DEFENCE], [ATTACK]), ("objective", ProximalTerm(1), ProximalTerm(2)), ("rule", "median", "krum")],
+    [
+        ("transforms", [DEFENCE], [ATTACK]),
+        ("objective", ProximalTerm(1), ProximalTerm(2)),
+        ("transforms", Times(0.5), Times(-1)),
+    ],
 )
 def test_conflict_with_a_partial_is_reported(key, bound, shared, caplog):
     assert [each.options for each in plan({key: bound}, {key: shared}, {})] == [{key: shared}, {}]
     assert [each.options for each in plan({key: bound}, {}, {key: [shared]})] == [{key: shared}] * 2
     skipped, replaced = caplog.messages
-    assert f"for b, the partial's {key} replaces the shared {key}." in skipped
-    assert f"for b, the shared sweep of {key} replaces the partial's {key}." in replaced
+    assert f"for b, the partial's {key}= replaces the shared {key}=." in skipped
+    assert f"for b, the shared sweep of {key}= replaces the partial's {key}=." in replaced
 
 
 @pytest.mark.parametrize(
@@ -43,11 +55,16 @@ def test_conflict_with_a_partial_is_reported(key, bound, shared, caplog):
             {},
             {"a,b:lr": 0.5},
             {"lr": [0.5, 0.1]},
-            "for a, b, the contender's lr replaces the shared sweep of lr, which",
+            "for a, b, the contender's lr= replaces the shared sweep of lr=, which",
         ),
-        ({"lr": 0.1}, {"lr": 0.5, "a:lr": 0.2}, {}, "for a, the contender's lr replaces the shared lr, which no run"),
-        ({}, {"lr": 0.5}, {"lr": [0.1]}, "for a, b, the shared sweep of lr replaces the shared lr, which no run uses"),
-        ({}, {"b:lr": 0.5}, {"b:lr": [0.1]}, "for b, the contender's sweep of lr replaces the contender's lr"),
+        ({"lr": 0.1}, {"lr": 0.5, "a:lr": 0.2}, {}, "for a, the contender's lr= replaces the shared lr=, which no run"),
+        (
+            {},
+            {"lr": 0.5},
+            {"lr": [0.1]},
+            "for a, b, the shared sweep of lr= replaces the shared lr=, which no run uses",
+        ),
+        ({}, {"b:lr": 0.5}, {"b:lr": [0.1]}, "for b, the contender's sweep of lr= replaces the contender's lr"),
         ({}, {"transforms": [ATTACK], "b:transforms": [DEFENCE]}, {}, "Lists are not merged"),
         ({"transforms": [DEFENCE]}, {"b:transforms": ATTACK}, {}, "Lists are not merged"),
     ],
@@ -61,6 +78,8 @@ def test_lost_value_is_reported(bound, settings, vary, text, caplog):
     ("bound", "settings", "vary"),
     [
         ({}, {"lr": 0.5, "b:lr": 0.1}, {}),
+        ({"lr": 0.1}, {"lr": 0.5}, {}),
+        ({"transforms": None}, {"transforms": [ATTACK]}, {}),
         ({}, {"b:lr": 0.1}, {"lr": [0.2, 0.3]}),
         ({}, {}, {"lr": [0.2, 0.3], "b:lr": [0.1]}),
         ({"lr": 0.2}, {"lr": 0.5, "b:lr": 0.1}, {}),
@@ -85,9 +104,15 @@ def list_mus(variants):
 def test_shared_field_changes_only_the_shared_objective(bound, own, caplog):
     settings = {"objective": ProximalTerm(1), **own}
     assert list_mus(plan(bound, settings | {"objective.mu": 5}, {})) == [5, 2]
-    assert "objective replaces the shared objective.mu" in caplog.text
+    assert "objective= replaces the shared objective.mu" in caplog.text
     assert list_mus(plan(bound, settings | {"b:objective.mu": 5}, {})) == [1, 5]
     assert list_mus(plan(bound, settings, {"objective.mu": [5]})) == [5, 5]
+
+
+def test_field_without_a_shared_objective_changes_that_of_each_contender():
+    settings = {"a:objective": ProximalTerm(1), "objective.mu": 5}
+    assert list_mus(plan({"objective": ProximalTerm(2)}, settings, {})) == [5, 5]
+    assert list_mus(plan({}, {}, {"objective": [ProximalTerm(1)], "objective.mu": [3, 4]})) == [3, 4, 3, 4]
 
 
 @pytest.mark.parametrize(

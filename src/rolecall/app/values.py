@@ -93,7 +93,7 @@ def _fitting(old: Any, new: Any, text: str, where: str) -> Any:
         return new if isinstance(new, str) else text
     if isinstance(new, (dict, str)) and "$" in str(new):
         return new
-    if type(old) in (int, float) and text.lower() in ("null", "none"):
+    if type(old) in (int, float) and text.lower() in ("null", "none", "~"):
         return None  # the declaration of the option that refers to it decides whether that is allowed
     for kind, expected in ((bool, "true or false"), ((int, float), "a number"), (list, "a list")):
         if isinstance(old, kind):

@@ -8,6 +8,7 @@ from enum import IntEnum
 from typing import Any, Final
 
 from rolecall.comparing.contenders import read_option
+from rolecall.comparing.fingerprints import Fingerprint
 from rolecall.core.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -42,7 +43,7 @@ def choose_options(given: Given) -> tuple[dict[str, Any], dict[str, Sequence[Any
     fixed = {key: of for key, of in shared.items() if key not in bound and _find_winner(given, key)[1] == key} | {**own}
     swept = {key: values for key, values in shared_sweep.items() if key not in own} | {**own_sweep}
     for key in (*shared, *own, *swept):
-        if key.startswith("objective.") and "objective" in swept:
+        if key.startswith("objective.") and len(swept.get("objective", ())) > 1:
             hint = "To vary objectives, give each its own values. To vary a field, give only one objective"
             raise ConfigError(key, "this field would change each objective of the sweep", hint=hint)
     return {key: values[0] for key, values in fixed.items()}, swept
@@ -53,15 +54,16 @@ def _find_source(given: Given, key: str) -> Source:
 
 
 def _find_winner(given: Given, key: str) -> tuple[Source, str]:
-    """Return the source and the option that decide a value. A shared field yields to a more specific objective."""
+    """Return the source and the option that decide a value. A shared field belongs to the shared objective."""
     source, holder = _find_source(given, key), _find_source(given, "objective")
-    if key.startswith("objective.") and source is Source.SHARED and holder > source:
+    is_shared_field = key.startswith("objective.") and source is Source.SHARED and "objective" in given[source]
+    if is_shared_field and holder > source:
         return holder, "objective"
     return source, key
 
 
 def warn_of_replaced(contenders: Mapping[str, Given]) -> None:
-    """Warn of each value that a contender loses, except an ordinary one that an option with its name replaces."""
+    """Warn of each value that a contender loses, unless a setting for that contender evidently replaces it."""
     used = {(_find_winner(given, key), key) for given in contenders.values() for of in given.values() for key in of}
     warnings: dict[str, list[str]] = {}
     for name, given in contenders.items():
@@ -72,9 +74,9 @@ def warn_of_replaced(contenders: Mapping[str, Given]) -> None:
                 continue
             is_unused = source is Source.OWN or (source is not Source.PARTIAL and ((source, key), key) not in used)
             is_list = key in _LISTS and any(_list_items(key, value) for value in values)
-            if winner >= Source.OWN and winning_key == key and not is_unused and not is_list:
+            if winner is not Source.SHARED_SWEEP and winning_key == key and not is_unused and not is_list:
                 continue
-            text = f"{_NAMES[winner]} {winning_key} replaces {_NAMES[source]} {key}"
+            text = f"{_NAMES[winner]} {winning_key}= replaces {_NAMES[source]} {key}="
             text += ", which no run uses" if is_unused else ""
             if is_list:
                 text += ". Lists are not merged: to apply both, give them in one list"
@@ -97,4 +99,9 @@ def _list_items(key: str, value: Any) -> set[str]:
     if key not in _LISTS:
         return {repr(value)}
     items = value if isinstance(value, list | tuple) else [value]
-    return {repr(item) for item in items if str(item).lower() != "none"}
+    return {_identify(item) for item in items if str(item).lower() != "none"}
+
+
+def _identify(part: object) -> str:
+    fingerprint = Fingerprint()  # `repr` hides the attributes of a class with its own `__init__`
+    return f"{fingerprint.reference(part)} {fingerprint.digest()}"

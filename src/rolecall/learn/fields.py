@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from functools import lru_cache
 from numbers import Real
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, dataclass_transform, get_args, get_origin
@@ -44,7 +43,7 @@ class WithFields:
 
         def __setattr__(self, name, value):
             _check_option(self, name, value)
-            _check_type(self, name, value)
+            _check_text(self, name, value)
             super().__setattr__(name, value)
 
 
@@ -70,30 +69,17 @@ def _check_option(owner: object, name: str, value: object) -> None:
     declared.check(owner, name, value)
 
 
-def _check_type(owner: object, name: str, value: Any) -> None:
-    """Raise `ConfigError` for text or an unfit number in a field of bools or numbers; other objects may stand in."""
-    cls: type = type(owner)
-    if not isinstance(value, str | Real) or not (kinds := _find_number_types(cls, name)):
+def _check_text(owner: object, name: str, value: object) -> None:
+    """Raise `ConfigError` for text in a field of bools or numbers, where "no" would be true, except for its default."""
+    if not isinstance(value, str) or repr(value) == repr(getattr(type(owner), name, None)):
         return
-    number: Any = None if isinstance(value, str) else value
-    if float in kinds:
-        expected, is_valid = "a number", number is not None
-    elif int in kinds:
-        expected, is_valid = "an integer", number is not None and not float(number) % 1 > 0  # inf means never
-    else:
-        expected, is_valid = "True or False", number in (0, 1)
-    require(owner, name, value, is_valid, f"Give {expected}{', or None' if NoneType in kinds else ''}")
-
-
-@lru_cache(maxsize=1024)
-def _find_number_types(cls: type, name: str) -> frozenset[type]:
-    """Return the types of a field that is annotated with only bool, int, float and None; none for any other."""
     try:
-        hint = class_hints(cls, name)[0]
-        kinds = frozenset(get_args(hint) if get_origin(hint) in (Union, UnionType) else [hint])
+        hint = class_hints(type(owner), name)[0]
+        kinds = set(get_args(hint) if get_origin(hint) in (Union, UnionType) else [hint])
     except Exception:  # it has no annotation, or one that only type checkers can resolve
-        return frozenset()
-    return kinds if kinds <= {bool, int, float, NoneType} and kinds != {NoneType} else frozenset()
+        return
+    expected = ("a number" if kinds & {int, float} else "True or False") + (", or None" if NoneType in kinds else "")
+    require(owner, name, value, not kinds <= {bool, int, float, NoneType}, f"Give {expected}")
 
 
 def _find_new_defaults(cls: Any) -> dict[str, Any]:

@@ -81,7 +81,7 @@ def update_fault(update: Update | Gradient, like: Tensors) -> str | None:
         if found and not found.isfinite():
             name = next((name for name, array in found.items() if not np.isfinite(array).all()), "?")
             is_float16 = name in found and found[name].dtype == np.float16
-            hint = " (float16 has a narrow range, too narrow for Adam; try bfloat16 or float32)" if is_float16 else ""
+            hint = " (float16 overflows easily, especially with Adam; try bfloat16 or float32)" if is_float16 else ""
             return f"tensor {name!r} holds values that are infinite or not a number{hint}"
     if update.loss is not None and not math.isfinite(update.loss):
         return f"its loss is {update.loss}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import difflib
 import inspect
 from typing import Any, Final
@@ -57,14 +56,14 @@ def read_objectives(given: object) -> list[Objective]:
 
 
 def read_transforms(given: object) -> tuple[Transform, ...]:
-    """Return shallow copies of the transforms, given None, one or several; raise `ConfigError` for anything else."""
+    """Return a tuple of transforms, given None, one or several; raise `ConfigError` for anything else."""
     items = _build_each(given or None, "transforms", {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale})
     for each in items:
         if not isinstance(require_instance("transforms", each), Transform):
             hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
             raise ConfigError("transforms", f"found {each!r}", hint=hint)
         _warn_of_misspelled_methods(each, [stage for stage in STAGES if stage not in each.list_stages()])
-    return tuple(map(copy.copy, items))
+    return tuple(items)
 
 
 def _warn_of_misspelled_methods(part: object, unused: list[str]) -> None:

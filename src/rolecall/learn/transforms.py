@@ -13,6 +13,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import check_number, option
 from rolecall.core.tensors import Tensors
 from rolecall.learn.fields import WithFields
+from rolecall.learn.pytorch.notices import warn_once
 
 __all__ = ("ClipNorm", "Scale", "SignFlip", "Transform", "TransformContext")
 
@@ -81,10 +82,11 @@ class ClipNorm(Transform):
     on_client = on_result = on_server
 
     def list_stages(self) -> list[Stage]:
-        """Return the stage that `on` names, and any other for which a subclass has a separate method."""
-        cls, chosen = type(self), f"on_{self.on}"
-        shared = ClipNorm.on_server, getattr(cls, chosen)
-        return [stage for stage in STAGES if stage == chosen or getattr(cls, stage) not in shared]
+        own = [stage for stage in STAGES if getattr(type(self), stage) is not ClipNorm.on_server]
+        if len(own) < len(STAGES) and (ignored := [stage for stage in own if stage != f"on_{self.on}"]):
+            cure = "Move it to a transform of its own, or change on="
+            warn_once(f"{type(self).__name__}.{ignored[0]} is not called, since on={self.on!r}. {cure}.")
+        return [stage for stage in STAGES if stage == f"on_{self.on}"]
 
 
 class _Attack(Transform):

@@ -211,7 +211,7 @@ class Limited(Capped):
     weight: float = 0.5
 
 
-@pytest.mark.parametrize("text", ["null", "None"])
+@pytest.mark.parametrize("text", ["null", "None", "~"])
 def test_an_override_removes_a_number_only_from_an_optional_field(text):
     SEEN.clear()
     run(Limited(limit=2.0), f"objective.limit={text}")

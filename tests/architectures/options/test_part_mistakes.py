@@ -33,6 +33,7 @@ class Penalty(Objective):
     on: bool = True
     limit: Optional[float] = None  # noqa: UP045
     size: int | str = "auto"
+    bound: float = "auto"
     unknown: Undefined = None  # noqa: F821
 
     def penalty(self, net, inputs, outputs, context):
@@ -50,14 +51,12 @@ class Shrink(Transform):
     ("name", "value", "hint"),
     [
         ("on", "false", "True or False"),
-        ("on", 0.5, "True or False"),
         ("weight", "0.1", "a number"),
-        ("every", "2", "an integer"),
-        ("every", np.float32(2.5), "an integer"),
+        ("every", "2", "a number"),
         ("limit", "none", "a number, or None"),
     ],
 )
-def test_a_field_refuses_a_value_of_another_type(name, value, hint):
+def test_a_field_of_numbers_refuses_text(name, value, hint):
     with pytest.raises(ConfigError, match=rf"Penalty: {name} is .*Give {hint}\.$"):
         Penalty(**{name: value})
     with pytest.raises(ConfigError, match=hint):
@@ -67,9 +66,10 @@ def test_a_field_refuses_a_value_of_another_type(name, value, hint):
 def test_a_field_accepts_what_stands_for_its_type():
     accepted = {
         "weight": [1, np.float32(1), torch.tensor(1.0), math.sqrt, None],
-        "every": [np.int64(2), 2.0, math.inf, torch.tensor(2)],
+        "every": [np.int64(2), 2.5, math.inf, torch.tensor(2)],
         "on": [0, 1, np.True_],
         "size": ["all"],
+        "bound": ["AUTO".lower()],
         "unknown": ["text"],
     }
     for name, values in accepted.items():
@@ -82,33 +82,26 @@ def test_a_word_in_text_is_refused_for_a_bool(keyword, name):
         build(**{keyword: f"{__name__}:{name}(on=no)"})
 
 
-def test_an_override_with_a_fraction_is_refused_for_an_int():
-    with pytest.raises(rc.errors.RolecallError, match=r"every is 2\.5"):
-        run(build(objective=Penalty()), "objective.every=2.5")
-
-
 def test_a_numpy_scalar_in_a_field_is_a_parameter():
     app = build(objective=ProximalTerm(np.float64(0.1)))
     assert run(app, "objective.mu=2") == run(build(objective=ProximalTerm(2)))
 
 
-def test_a_subclass_of_clip_norm_acts_in_the_stage_that_it_overrides():
-    class Freeze(Transform):
-        def on_result(self, change, context):
-            return change * 0
-
-    class Both(ClipNorm):
-        on_result = Freeze.on_result
-
-    assert Both().list_stages() == ["on_server", "on_result"]
-    assert run(build(transforms=[Both()])) == run(build(transforms=[Freeze()]))
-
-
-def test_a_subclass_of_clip_norm_with_one_method_for_all_stages_acts_in_the_chosen_one():
-    class Other(ClipNorm):
-        on_client = on_server = on_result = Shrink.on_server
-
-    assert Other(on="client").list_stages() == ["on_client"]
+@pytest.mark.parametrize(
+    ("methods", "on", "ignored"),
+    [
+        (["on_result"], "server", "on_result"),
+        (["on_server"], "client", "on_server"),
+        (["on_server"], "server", None),
+        (["on_client", "on_server", "on_result"], "client", None),
+    ],
+)
+def test_a_method_of_clip_norm_that_on_does_not_choose_is_reported(methods, on, ignored, caplog):
+    forget_warnings()
+    own = type("Own", (ClipNorm,), {name: lambda self, change, context: change for name in methods})(on=on)
+    build(transforms=[own])
+    assert own.list_stages() == [f"on_{on}"]
+    assert [text.partition(" is not called")[0] for text in caplog.messages] == ([f"Own.{ignored}"] if ignored else [])
 
 
 @pytest.mark.parametrize(
@@ -128,13 +121,6 @@ def test_a_method_named_almost_like_an_unused_hook_is_reported(caplog, keyword, 
     build(**{keyword: [type("Own", (base,), {name: lambda self: None})()]})
     expected = f"Own.{name} is not a method that rolecall calls. Did you mean {meant!r}?"
     assert caplog.messages == ([expected] if meant else [])
-
-
-def test_an_application_keeps_the_fields_that_a_transform_had_when_it_was_built():
-    clip = ClipNorm(0.01)
-    app = build(transforms=[clip])
-    clip.limit = 10.0
-    assert run(app) == run(build(transforms=[ClipNorm(0.01)])) != run(build(transforms=[clip]))
 
 
 def test_an_item_that_yaml_has_split_at_a_comma_gets_a_hint():

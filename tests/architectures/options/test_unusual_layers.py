@@ -103,6 +103,24 @@ def test_moon_finds_the_samples_in_a_time_major_representation(steps):
     torch.testing.assert_close(found, dict(moon_in_plain_torch(net, 2, 4)), atol=1e-5, rtol=0)
 
 
+class FixedBatch(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding, self.head = nn.Embedding(20, 4), nn.Linear(4, 3)
+        self.sizes = None
+
+    def forward(self, tokens):
+        assert self.sizes is None or len(tokens) in self.sizes
+        return self.head(self.embedding(tokens)).mean(1)
+
+
+def test_moon_trains_a_module_that_refuses_other_batch_sizes():
+    net, options = FixedBatch(), {"test": SITES[0], "rounds": 2, "epochs": 2}
+    expected = run(moon, copy.deepcopy(net), **options)
+    net.sizes = (8,)
+    assert run(moon, net, **options) == expected
+
+
 class Encoder(nn.Module):
     def __init__(self):
         super().__init__()

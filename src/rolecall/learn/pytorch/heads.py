@@ -12,6 +12,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.learn.pytorch.internals import tree_leaves, tree_map_only
 from rolecall.learn.pytorch.language import is_seq2seq
 from rolecall.learn.pytorch.losses import scores
+from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.reading import Inputs, run
 
 
@@ -88,8 +89,8 @@ class HeadWatch:
             size = 3 if samples == 2 else 2  # another batch size tells which dimension counts the samples
             probe = tree_map_only(torch.Tensor, lambda x: x[[0] * size] if x.shape[:1] == (samples,) else x, inputs)
             try:
-                self._is_time_major = self._run_to_head(other, probe).shape[:2] == (len(features), size)
-            except RuntimeError:  # the module has a fixed batch size
+                self._is_time_major = self._run_to_head(duplicate(other), probe).shape[:2] == (len(features), size)
+            except Exception:  # such as a module with a fixed batch size
                 self._is_time_major = len(features) != samples
         return features
 

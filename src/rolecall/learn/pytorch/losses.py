@@ -226,17 +226,23 @@ class Classes(Criterion):
 class _AssumedClasses(Classes):
     """The default loss. Nobody has said that the targets are classes, so those of a regression get a warning."""
 
+    _checks_left = 8  # a check takes longer than a small loss, and waits for the device
+
     def _probabilities(self, targets: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-        shares = super()._probabilities(targets, dtype)
-        sums = targets.sum(-1 if targets.ndim == 3 else 1)
-        with suppress(RuntimeError):  # values cannot be read under `vmap`
-            if (targets < 0).any() | (((sums - 1).abs() > 0.05) & (sums != 0)).any():  # zeros are padding
-                warn_once(
-                    "The default loss, cross_entropy, treats each row of targets as probabilities of classes, but "
-                    "these are negative or do not add up to 1. Give loss='mse' to TorchModel for regression, 'bce' for "
-                    "multi-label data, or 'cross_entropy' to keep it."
-                )
-        return shares
+        if self._checks_left > 0:
+            with suppress(RuntimeError):  # values cannot be read under `vmap`
+                self._warn_unless_probabilities(targets)
+                self._checks_left -= 1
+        return super()._probabilities(targets, dtype)
+
+    def _warn_unless_probabilities(self, targets: torch.Tensor) -> None:
+        sums = targets.sum(-1 if targets.ndim == 3 else 1)  # 0 for padding
+        if targets.is_floating_point() and (targets < 0).any() | (((sums - 1).abs() > 0.05) & (sums != 0)).any():
+            warn_once(
+                "The default loss, cross_entropy, treats each row of targets as probabilities of classes, but "
+                "these are negative or do not add up to 1. Give loss='mse' to TorchModel for regression, 'bce' for "
+                "multi-label data, or 'cross_entropy' to keep it."
+            )
 
 
 class OwnLoss(Criterion):
