@@ -28,7 +28,6 @@ Given = Mapping[Source, Mapping[str, Sequence[Any]]]
 """The options of one contender by their source, each with all values of its sweep or with its only one."""
 
 _NAMES: Final = ("the shared", "the partial's", "the shared sweep of", "the contender's", "the contender's sweep of")
-_SWEEPS: Final = (Source.SHARED_SWEEP, Source.OWN_SWEEP)
 _LISTS: Final = ("transforms", "objective")
 """Options whose values a user may expect to add up, such as an attack and a defence."""
 

@@ -63,7 +63,17 @@ def read_transforms(given: object) -> tuple[Transform, ...]:
             hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
             raise ConfigError("transforms", f"found {each!r}", hint=hint)
         _warn_of_misspelled_methods(each, [stage for stage in STAGES if stage not in each.list_stages()])
+        if isinstance(each, ClipNorm):
+            _warn_of_unchosen_stages(each)
     return tuple(items)
+
+
+def _warn_of_unchosen_stages(clip: ClipNorm) -> None:
+    """Warn of a subclass's method that `on` excludes, unless the subclass offers all stages to choose from."""
+    own = [stage for stage in STAGES if getattr(type(clip), stage) is not ClipNorm.on_server]
+    if len(own) < len(STAGES) and (ignored := [stage for stage in own if stage not in clip.list_stages()]):
+        cure = "Move it to a transform of its own, or change on="
+        warn_once(f"{type(clip).__name__}.{ignored[0]} is not called, since on={clip.on!r}. {cure}.")
 
 
 def _warn_of_misspelled_methods(part: object, unused: list[str]) -> None:

@@ -13,7 +13,6 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import check_number, option
 from rolecall.core.tensors import Tensors
 from rolecall.learn.fields import WithFields
-from rolecall.learn.pytorch.notices import warn_once
 
 __all__ = ("ClipNorm", "Scale", "SignFlip", "Transform", "TransformContext")
 
@@ -82,10 +81,6 @@ class ClipNorm(Transform):
     on_client = on_result = on_server
 
     def list_stages(self) -> list[Stage]:
-        own = [stage for stage in STAGES if getattr(type(self), stage) is not ClipNorm.on_server]
-        if len(own) < len(STAGES) and (ignored := [stage for stage in own if stage != f"on_{self.on}"]):
-            cure = "Move it to a transform of its own, or change on="
-            warn_once(f"{type(self).__name__}.{ignored[0]} is not called, since on={self.on!r}. {cure}.")
         return [stage for stage in STAGES if stage == f"on_{self.on}"]
 
 

@@ -84,15 +84,21 @@ class HeadWatch:
     def compute_input(self, other: nn.Module, inputs: Inputs) -> torch.Tensor:
         """Run a copy of the module, and return the input of its head. Call `read_input` first."""
         features = self._run_to_head(other, inputs)
-        samples = next((len(each) for each in tree_leaves(inputs) if torch.is_tensor(each) and each.ndim), None)
-        if self._is_time_major is None and features.ndim > 2 and features.shape[1] == samples:
-            size = 3 if samples == 2 else 2  # another batch size tells which dimension counts the samples
-            probe = tree_map_only(torch.Tensor, lambda x: x[[0] * size] if x.shape[:1] == (samples,) else x, inputs)
-            try:
-                self._is_time_major = self._run_to_head(duplicate(other), probe).shape[:2] == (len(features), size)
-            except Exception:  # such as a module with a fixed batch size
-                self._is_time_major = len(features) != samples
+        if self._is_time_major is None and features.ndim > 2:
+            self._is_time_major = self._probe_time_major(other, inputs, features)
         return features
+
+    def _probe_time_major(self, other: nn.Module, inputs: Inputs, features: torch.Tensor) -> bool | None:
+        """Return whether the second dimension of `features` counts the samples; None if it has another size."""
+        samples = next((len(each) for each in tree_leaves(inputs) if torch.is_tensor(each) and each.ndim), None)
+        if features.shape[1] != samples:
+            return None
+        size = 3 if samples == 2 else 2  # another batch size tells the dimensions apart
+        probe = tree_map_only(torch.Tensor, lambda x: x[[0] * size] if x.shape[:1] == (samples,) else x, inputs)
+        try:
+            return self._run_to_head(duplicate(other), probe).shape[:2] == (len(features), size)
+        except Exception:  # such as a module with a fixed batch size
+            return len(features) != samples
 
     def _run_to_head(self, other: nn.Module, inputs: Inputs) -> torch.Tensor:
         watch = HeadWatch(other, self._head)
