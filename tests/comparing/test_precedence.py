@@ -86,6 +86,8 @@ def test_lost_value_is_reported(bound, settings, vary, text, caplog):
         ({"lr": 0.5}, {"lr": OptionText("0.5")}, {}),
         ({"transforms": [ATTACK, DEFENCE]}, {"transforms": [SignFlip([1], 10)]}, {}),
         ({}, {"transforms": [ATTACK], "b:transforms": OptionText("none")}, {}),
+        ({"transforms": [ATTACK, DEFENCE]}, {"transforms": OptionText("clip_norm(0.1)")}, {}),
+        ({"objective": ProximalTerm(2)}, {"objective": "proximal_term(2)"}, {}),
         ({}, {}, {"transforms": [None, ATTACK], "b:transforms": [DEFENCE, [ATTACK, DEFENCE]]}),
     ],
 )

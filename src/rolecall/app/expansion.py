@@ -41,6 +41,7 @@ from rolecall.app.spec import (
     with_source,
 )
 from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved, separate_own_parameters
+from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern, matches, order_as_listed
@@ -99,7 +100,7 @@ def override_limits(app: App, overrides: Iterable[str]) -> tuple[App, list[str]]
         group, _, key = name.partition(".")
         own = app.parameters.get(group)
         if name == "main_metric" and name not in app.parameters:
-            app = with_fields(app, main_metric=None if value.lower() in ("none", "null") else value)
+            app = with_fields(app, main_metric=None if means_none(value) else value)
             continue
         if group not in ("limits", "containers") or not key or (isinstance(own, dict) and key.partition(".")[0] in own):
             others.append(text)

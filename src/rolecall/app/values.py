@@ -28,6 +28,7 @@ import msgspec
 from rolecall.app import importing
 from rolecall.app.conversion import is_form, is_numbers, is_packed, is_quoted, leaves, read_value, shown
 from rolecall.app.spec import KeyPath, SourceMap, dotted
+from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import seed_for
 
@@ -93,7 +94,7 @@ def _fitting(old: Any, new: Any, text: str, where: str) -> Any:
         return new if isinstance(new, str) else text
     if isinstance(new, (dict, str)) and "$" in str(new):
         return new
-    if type(old) in (int, float) and text.lower() in ("null", "none", "~"):
+    if type(old) in (int, float) and means_none(text):
         return None  # the declaration of the option that refers to it decides whether that is allowed
     for kind, expected in ((bool, "true or false"), ((int, float), "a number"), (list, "a list")):
         if isinstance(old, kind):

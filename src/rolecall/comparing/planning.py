@@ -24,6 +24,7 @@ from rolecall.architectures.base.training.testers import HeldOutTester
 from rolecall.architectures.fedavg import WITHOUT_PRIVACY
 from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option, suggest_options
 from rolecall.comparing.precedence import Given, Source, choose_options, warn_of_replaced
+from rolecall.core.call_text import means_none
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.options import declared_options
@@ -153,7 +154,7 @@ def plan_variants(
 
 
 def _is_enabled(key: str, values: Sequence[Any]) -> bool:
-    return any(str(read_option(key, value)).strip().lower() != "none" for value in values)
+    return not all(means_none(read_option(key, value)) for value in values)
 
 
 def _check_unprotected(built: BuiltApp, keys: Sequence[str]) -> None:

@@ -13,3 +13,8 @@ def split_call(where: str, text: str, unsplit: Collection[str] = ()) -> tuple[st
     if opened and not rest.endswith(")"):
         raise ConfigError(where, "the closing parenthesis is missing")
     return name, [item.strip() for item in rest[:-1].split(",", 0 if name in unsplit else -1)] if opened else []
+
+
+def means_none(value: object) -> bool:
+    """Return whether an option is switched off: None, or text that spells it as Python or YAML does, in any case."""
+    return value is None or (isinstance(value, str) and value.strip().lower() in ("none", "null", "~"))

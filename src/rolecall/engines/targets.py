@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from rolecall.app.population import sample_roles
 from rolecall.app.spec import App, ElementSpec
+from rolecall.core.call_text import means_none
 from rolecall.core.ids import RoleId, matches
 from rolecall.runtime.hosting.pinning import is_pinned
 
@@ -91,6 +92,4 @@ def _matches_any(patterns: Iterable[str], name: str) -> bool:
 
 def _is_enabled(element: ElementSpec | None) -> bool:
     """Return whether an element is set; builders write both, and give "none" to the one that is off."""
-    return (
-        element is not None and element.value is not None and element.options.get("given", True) not in (None, "none")
-    )
+    return element is not None and element.value is not None and not means_none(element.options.get("given", True))

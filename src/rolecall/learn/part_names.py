@@ -6,6 +6,7 @@ import difflib
 import inspect
 from typing import Any, Final
 
+from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
 from rolecall.learn import merging
 from rolecall.learn.codecs.text import Makers, build
@@ -26,6 +27,8 @@ _OPTIMIZERS: Final[Makers] = {
     "fedadam": merging.FedAdam,
     "fedyogi": merging.FedYogi,
 }
+_OBJECTIVES: Final[Makers] = {"proximal_term": ProximalTerm}
+_TRANSFORMS: Final[Makers] = {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale}
 
 
 def read_rule(given: Any) -> Any:
@@ -38,7 +41,7 @@ def read_rule(given: Any) -> Any:
 
 def read_server_optimizer(given: Any) -> Any:
     """Return a server optimizer or None; raise `ConfigError` for anything else, such as an optimizer of clients."""
-    if isinstance(given, str) and (given.lower().startswith(("fed", "none")) or ":" in given):  # unlike "adam"
+    if isinstance(given, str) and (given.lower().startswith("fed") or ":" in given or means_none(given)):  # not "adam"
         given = _build(given, "optimizer", _OPTIMIZERS, merging.ServerOptimizer)
     if given is not None and (not isinstance(given, merging.ServerOptimizer) or hasattr(given, "zero_grad")):
         shown = given.__name__ if isinstance(given, type) else repr(given)
@@ -49,7 +52,7 @@ def read_server_optimizer(given: Any) -> Any:
 
 def read_objectives(given: object) -> list[Objective]:
     """Like `list_objectives`, but an objective may also be text."""
-    items = list_objectives(_build_each(given, "objective", {"proximal_term": ProximalTerm}))
+    items = list_objectives(_build_each(given, "objective", _OBJECTIVES, Objective))
     for each in items:
         _warn_of_misspelled_methods(each, [name for name in _list_methods(Objective) if not overrides(each, name)])
     return items
@@ -57,7 +60,7 @@ def read_objectives(given: object) -> list[Objective]:
 
 def read_transforms(given: object) -> tuple[Transform, ...]:
     """Return a tuple of transforms, given None, one or several; raise `ConfigError` for anything else."""
-    items = _build_each(given or None, "transforms", {"clip_norm": ClipNorm, "sign_flip": SignFlip, "scale": Scale})
+    items = _build_each(given or None, "transforms", _TRANSFORMS, Transform)
     for each in items:
         if not isinstance(require_instance("transforms", each), Transform):
             hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
@@ -87,14 +90,16 @@ def _list_methods(cls: type) -> list[str]:
     return [name for name in dir(cls) if not name.startswith("_") and inspect.isfunction(getattr(cls, name, None))]
 
 
-def _build_each(given: object, kind: str, makers: Makers) -> list[Any]:
-    items = given if isinstance(given, list | tuple) else [] if given is None or given == "none" else [given]
-    return [build(each, kind, makers, {}) if isinstance(each, str) else each for each in items]
+def _build_each(given: object, kind: str, classes: Makers, protocol: type) -> list[Any]:
+    items = given if isinstance(given, list | tuple) else [] if means_none(given) else [given]
+    return [_build(each, kind, classes, protocol) if isinstance(each, str) else each for each in items]
 
 
 def _build(text: str, kind: str, classes: Makers, protocol: type) -> Any:
+    if means_none(text):
+        return None
     as_in_python = {each.__name__: each for each in classes.values() if text.startswith(each.__name__)}
-    return build(text, kind, {**classes, **as_in_python, "none": lambda: None}, {}, protocol)
+    return build(text, kind, {**classes, **as_in_python}, {}, protocol)
 
 
 def require_instance(name: str, value: Any) -> Any:

@@ -131,3 +131,11 @@ def test_an_item_that_yaml_has_split_at_a_comma_gets_a_hint():
 def test_none_for_an_option_that_is_none_gets_a_hint():
     with pytest.raises(ConfigError, match="null"):
         run(build(), "deadline_s=none")
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "part"),
+    [("transforms", "ClipNorm(0.01)", ClipNorm(0.01)), ("objective", "ProximalTerm(mu=2)", ProximalTerm(2))],
+)
+def test_text_may_name_the_class_as_in_python(name, text, part):
+    assert run(build(**{name: text})) == run(build(**{name: part})) != run(build())

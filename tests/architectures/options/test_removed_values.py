@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import diloco, fedavg, hfl
+from rolecall.architectures import diloco, dpsgd, fedavg, hfl
+from rolecall.engines.targets import has_protection
 from rolecall.errors import ConfigError
 from rolecall.learn import LogisticRegression
 
@@ -33,3 +34,38 @@ def test_override_with_null_equals_the_keyword_none(builder, name, value, option
 def test_option_that_needs_a_value_refuses_null(name):
     with pytest.raises(ConfigError, match=f"{name}: found nothing"):
         run(fedavg, f"{name}=null")
+
+
+@pytest.mark.parametrize("word", ["None", "null"])
+@pytest.mark.parametrize(
+    ("builder", "name", "value"),
+    [(fedavg, "upload", "topk(0.1)"), (fedavg, "privacy", "central(1)"), (dpsgd, "sharing", "half")],
+)
+def test_each_word_for_none_switches_a_part_off(builder, name, value, word):
+    twice = "rounds=2"  # in the first round, peers share the initial zeros
+    expected = run(builder, twice, **{name: "none"})
+    assert run(builder, twice, **{name: value}) != expected
+    assert run(builder, twice, f"{name}={word}", **{name: value}) == expected
+
+
+@pytest.mark.parametrize("word", ["none", "None", "null"])
+@pytest.mark.parametrize("name", ["secure", "privacy"])
+def test_protection_that_is_switched_off_does_not_restrict_the_run(name, word):
+    app = fedavg.app(LogisticRegression, "digits", clients=4, secure="secagg", privacy="central(1)")
+    assert has_protection(rc.expand(app), name)
+    assert not has_protection(rc.expand(app, overrides=[f"{name}={word}"]), name)
+
+
+@pytest.mark.parametrize("word", ["None", "null"])
+@pytest.mark.parametrize(
+    ("builder", "name"),
+    [(fedavg, "rule"), (fedavg, "optimizer"), (fedavg, "objective"), (fedavg, "transforms"), (hfl, "privacy")],
+)
+def test_keyword_takes_each_word_for_none(builder, name, word):
+    assert run(builder, **{name: word}) == run(builder)
+
+
+@pytest.mark.parametrize("text", ["false", "secag"])
+def test_unknown_protection_names_what_is_allowed(text):
+    with pytest.raises(ConfigError, match=r"'secagg'; None or 'none' turns it off"):
+        run(fedavg, secure=text)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
 from rolecall.learn.codecs.base import Codec
 from rolecall.learn.codecs.feedback import STC, ErrorFeedback
@@ -39,7 +40,7 @@ def make_codec(given: Codec | str | None = None) -> Codec | None:
     Raises:
         ConfigError: it is not a codec, or one of its options is invalid.
     """
-    if given is None or (isinstance(given, str) and given.strip().lower() == "none"):
+    if means_none(given):
         return None
     made: object = build(given, "codec", CODECS, CODECS) if isinstance(given, str) else given
     if isinstance(made, type):

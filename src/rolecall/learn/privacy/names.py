@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, Final
 
+from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
 from rolecall.learn.codecs.text import Makers, build, imported_names
 from rolecall.learn.privacy.mechanisms import CentralDP, LocalDP
@@ -41,9 +42,9 @@ def to_text(settings: SecureSum | CentralDP | LocalDP | None) -> Any:
 
 
 def _make(given: object, option: str, makers: Makers, example: str) -> Any:
-    if given is None or (isinstance(given, str) and given.strip().lower() == "none"):
+    if means_none(given):
         return None
-    if isinstance(given, str) and not imported_names(given):
+    if isinstance(given, str) and given.partition("(")[0].strip() in makers and not imported_names(given):
         return build(given, option, makers, {})
     if not any(isinstance(class_, type) and isinstance(given, class_) for class_ in makers.values()):
         raise ConfigError(option, f"found {repr(given)[:100]}", hint=f"Give {example}; None or 'none' turns it off")

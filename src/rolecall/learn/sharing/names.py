@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
 from rolecall.learn.codecs.base import Codec
 from rolecall.learn.codecs.names import CODECS
@@ -63,7 +64,7 @@ def make_sharing(given: Sharing | Codec | str | None = None) -> Sharing:
     Raises:
         ConfigError: it is none of these, or one of its options is invalid.
     """
-    if given is None or (isinstance(given, str) and given.strip().lower() == "none"):
+    if means_none(given):
         return Full()
     made: object = given
     if isinstance(given, str):

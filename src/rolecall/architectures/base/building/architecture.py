@@ -18,6 +18,7 @@ from rolecall.app import importing
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.sites import SiteNames
+from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.options import (
     REQUIRED,
@@ -305,7 +306,7 @@ class Build:
             known = [*self.defaults, *(name for options in self.own_options.values() for name in options)]
             raise UnknownKeyword(self.name, name, known)
         is_one_step = name == "local_steps" and getattr(architecture.roles["trainer"], name, None) == 1
-        if not any(_is_same(value, neutral) for neutral in (None, "none", (), *[1] * is_one_step)):
+        if not (means_none(value) or _is_same(value, ()) or (is_one_step and _is_same(value, 1))):
             raise RefusedKeyword(self.name, name, architecture.refusals[name])
 
 
