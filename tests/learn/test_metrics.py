@@ -73,3 +73,10 @@ def test_what_was_not_measured_takes_no_room_on_the_wire() -> None:
     plain = Update(MODEL, 4)
     assert decode(encode(plain, Update), Update) == plain
     assert b"metrics" not in bytes(encode(plain, Update)[0]) and b"extra" not in bytes(encode(plain, Update)[0])
+
+
+@pytest.mark.parametrize("large", [1e174, 1e308])
+def test_huge_finite_metric_has_a_finite_mean_and_spread(large):
+    scores = [Score(0.5, 1.0, 100, {"perplexity": value}) for value in (0.0, large)]
+    assert mean_metrics(scores)["perplexity"] == pytest.approx(large / 2)
+    assert metrics_spread(scores)["perplexity"] == pytest.approx(large / 2)

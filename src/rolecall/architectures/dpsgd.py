@@ -18,6 +18,7 @@ import msgspec
 import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.copies import with_own_copies
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.peers import PEERS, Related, TrainingSettings, assemble_peers, peers_app
@@ -51,7 +52,7 @@ from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Rule, Update, WeightedMean
 from rolecall.learn.codecs import Encoded
-from rolecall.learn.merging import count_needed_updates
+from rolecall.learn.merging import apply_rule, count_needed_updates
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import SecureSum, SecureSumFailed, make_secure
 from rolecall.learn.privacy.names import to_text
@@ -183,7 +184,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
 
         def merge(found: Mapping[rc.RoleId, Tensors]) -> Tensors:
             updates = [Update(own.replace(model), 1, None) for model in (own, *found.values())]
-            return rule(updates).of_spec(own.spec, f"{self.id}: the result of its rule")
+            return apply_rule(rule, updates).of_spec(own.spec, f"{self.id}: the result of its rule")
 
         return await self._merge_received(own, models, merge, self.state.round)
 
@@ -361,7 +362,7 @@ def mixing_elements(build: Build, *, is_static: bool) -> dict[str, rc.ElementSpe
     elements = sharing_elements(build, static_graph=is_static, lockstep=True, reliable=build["deadline_s"] is None)
     if (rule := build.get("rule")) is not None:
         _check_rule(rule)
-        elements["neighbourhood_rule"] = rc.ElementSpec(value=rule)
+        elements["neighbourhood_rule"] = with_own_copies(rc.ElementSpec(value=rule))
     if build.get("secure") is not None:
         if (secure := make_secure(build["secure"])) is not None:
             _check_secure(secure)

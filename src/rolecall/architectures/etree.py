@@ -28,6 +28,7 @@ from rolecall.architectures.base import (
 )
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Architecture, Build
+from rolecall.architectures.base.building.copies import with_own_copies
 from rolecall.architectures.base.families.common import CommonSettings, finish
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, prepare_workload
 from rolecall.architectures.base.families.rounds import (
@@ -35,6 +36,7 @@ from rolecall.architectures.base.families.rounds import (
     aggregation_elements,
     make_coordinator,
     make_trainer,
+    require_group_for_rule,
 )
 from rolecall.architectures.base.rounds.compression import Codecs, CompressingClient, CompressingRelay, with_codecs
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
@@ -67,7 +69,7 @@ class Cluster(LayeredCollectiveAggregator):
     @rc.service
     async def adopt(self, children: list[rc.RoleId]) -> None:
         """Train with these children from the next step on."""
-        self.adopted = Adopted(children)
+        self.adopted, self.state.expected = Adopted(children), 0
 
     @property
     def own(self) -> rc.Group[Learner]:
@@ -210,6 +212,7 @@ def _assemble(build: Build) -> rc.App:
         roles.setdefault(node, {})[f"cluster{layer}"] = _make_cluster(build, layer, lowest)
         everybody = organized and layer == 1
         relationships[f"{node}/cluster{layer}"] = {"children": "node*/leaf" if everybody else children}
+    require_group_for_rule(build, count // (*clusters, 1)[0], "cluster")
     if organized:
         roles["node1"]["organizer"] = rc.RoleSpec(Organizer)
         relationships["node1/organizer"] = {"trainers": "node*/leaf"}
@@ -240,6 +243,8 @@ def _make_cluster(build: Build, layer: int, lowest: dict[str, Any]) -> rc.RoleSp
     own = [part for part in layers if layers[part] == layer]
     elements = {} if layer == 1 else wait_for_heads(lowest["deadline_s"], steps[: layer - 1])
     elements |= {name: each for name, each in aggregation_elements(build).items() if name in own}
+    if "rule" in elements:
+        elements["rule"] = with_own_copies(elements["rule"])
     if build["transforms"]:
         elements["layer_stages"] = rc.ElementSpec(value=[part for part in own if part.startswith("on_")])
     higher = {"steps": steps[layer - 1], "layer": layer, "quorum": lowest["quorum"]}

@@ -18,10 +18,17 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base import GradientTrainer, Learner, RoundCoordinator, TrainingReport
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.copies import with_own_copies
 from rolecall.architectures.base.building.needs import Need
 from rolecall.architectures.base.families.common import finish
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, prepare_workload
-from rolecall.architectures.base.families.rounds import ROUNDS, aggregation_elements, make_coordinator, make_trainer
+from rolecall.architectures.base.families.rounds import (
+    ROUNDS,
+    aggregation_elements,
+    make_coordinator,
+    make_trainer,
+    require_group_for_rule,
+)
 from rolecall.architectures.base.rounds.aggregators import GradientStepper
 from rolecall.architectures.base.rounds.compression import (
     CompressingClient,
@@ -83,7 +90,6 @@ class Cell(Learner, TreeHead, GradientStepper):
         call = self.call_round(devices, GradientTrainer.gradient, params, step)
         if not self._accepts_mean():
             gradients = await self.usable(call, params, round)
-            self.state.expected = max(self.state.expected, self._most_called)
             return await self.stepped(gradients, params, round, equal=True), gradients
         mean, gradients = await self.average_gradients(call, params, round, equal=True)
         return await self.stepped({self.id: mean}, params, round, equal=True), gradients
@@ -120,7 +126,7 @@ def _assemble(build: Build) -> rc.App:
     if callable(build["lr"]):  # the schedule of the devices is made for this number of steps, so it is no parameter
         of_cells, of_devices = {"steps": build["steps"]}, {"lr": partial(lr_of_step, build["lr"], build["steps"])}
     of_macro = aggregation_elements(build)
-    rule = {"update_rule": of_macro["rule"]} if "rule" in of_macro else {}
+    rule = {"update_rule": with_own_copies(of_macro["rule"])} if "rule" in of_macro else {}
     cell = build.role("cell", {"model": workload.model, **rule}, **of_cells)
     keeping = wait_for_heads(cell.options["deadline_s"], [cell.options["steps"]], cells)
     first = make_coordinator(build, workload, keeping, [CellKeeper], in_tree=True, without=["deadline_s"])
@@ -132,6 +138,7 @@ def _assemble(build: Build) -> rc.App:
         f"cell{number}": {"devices": f"device[{low}-{high}]/trainer"}
         for number, (low, high) in enumerate(divided(workload.clients, cells), 1)
     }
+    require_group_for_rule(build, workload.clients // cells, "cell")
     app = rc.App(
         name="hfl",
         nodes={"macro": rc.NodeSpec(), f"cell[1-{cells}]": rc.NodeSpec(), devices: rc.NodeSpec()},

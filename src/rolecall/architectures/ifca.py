@@ -8,6 +8,7 @@ are broken in turn. The model of the run is that of the cluster in which most cl
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from typing import Unpack
 
 import msgspec
@@ -64,6 +65,9 @@ class ClusterCoordinator(PersonalCoordinator):
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
         state = self.clustering
+        if dropped := [who for who, index in state.of.items() if index >= self.clusters]:  # after a resume
+            self.logger.warning("clusters=%d discards the saved models of %d clients", self.clusters, len(dropped))
+            state.of = {who: index for who, index in state.of.items() if index < self.clusters}
         state.models = [*state.models, *[params] * self.clusters][: self.clusters]
         choices = await self._offer(self.patient(self.trainers.only(chosen)), round)
         state.of |= {who: index % self.clusters for who, index in choices.items()}
@@ -77,6 +81,9 @@ class ClusterCoordinator(PersonalCoordinator):
         for index, updates in enumerate(groups):
             if len(updates) >= least:
                 await self.aggregator.begin_round(round, f"cluster{index}")
+                if self.least_updates > 1:  # a robust rule keeps its tolerance when clients fail
+                    missing = self._count_missing(sent, index) if len(updates) >= self.least_updates else 0
+                    await self.aggregator.expect_updates(len(updates) + missing, may_shrink=True)
                 mean = await self.aggregator.aggregate(updates, params)
                 models[index] = await merging(self, params, _move, mean, params, models[index])
             elif updates:
@@ -93,6 +100,13 @@ class ClusterCoordinator(PersonalCoordinator):
     def get_client_model(self, who: rc.RoleId) -> Tensors | None:
         """Return the model of the cluster in which a client has trained last, if any."""
         return self.clustering.models[self.clustering.of[who]] if who in self.clustering.of else None
+
+    def _count_missing(self, sent: Collection[rc.RoleId], index: int) -> int:
+        """Return how many clients that may belong to a cluster have failed, or would be selected but are lost."""
+        of, selected = self.clustering.of, self._selected
+        failed = sum(who not in sent and of.get(who, index) == index for who in selected)
+        lost = sum(of[who] == index and who not in self.trainers for who in of.keys() - selected)
+        return failed + min(lost, lost * len(selected) // max(1, len(self.trainers)))
 
     async def _offer(self, clients: rc.Group[ClusterTrainer], round: int) -> rc.Replies[int]:
         models, turns = self.clustering.models, {who: turn for turn, who in enumerate(clients)}

@@ -15,9 +15,11 @@ from rolecall.app import importing
 from rolecall.app.expansion import expand
 from rolecall.app.hardware import allow_no_server, with_hardware
 from rolecall.app.saved_objects import describe_function
-from rolecall.app.spec import App, RoleSpec, with_fields
+from rolecall.app.seeding import replace_elements
+from rolecall.app.spec import App, ElementSpec, RoleSpec, with_fields
 from rolecall.architectures.base import ClientTester, Tester
 from rolecall.architectures.base.building.architecture import COMMON_WORDS, RefusedKeyword
+from rolecall.architectures.base.building.copies import with_own_copies
 from rolecall.architectures.base.families.common import CommonSettings
 from rolecall.architectures.base.families.model_checks import has_own_lr
 from rolecall.architectures.base.training.testers import HeldOutTester
@@ -259,12 +261,18 @@ def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
         built = call_builder(variant.contender, work.model, parts, offered)
     applied_here = ("clients", "partition", "devices", "network", "server_network")
     app = expand(built.apply_rest({k: v for k, v in variant.options.items() if k not in applied_here}), seed=seed)
+    app = replace_elements(app, _isolate_state)
     nodes = app.nodes.values()
     devices = None if any(node.device for node in nodes) else _value(offered, "devices", None)
     network = None if any(node.network for node in nodes) else _value(offered, "network", None)
     is_applied = network is None and "server_network" not in built.refused
     server_network = None if is_applied else _value(offered, "server_network", None)
     return with_hardware(app, devices, network, server_network=server_network)
+
+
+def _isolate_state(name: str, element: ElementSpec) -> ElementSpec:
+    """Give each run its own rule and server optimizer, or it would start from the state that the last run has left."""
+    return with_own_copies(element) if name.rpartition("_")[2] in ("rule", "optimizer") else element
 
 
 def _value(options: Mapping[str, Any], key: str, default: Any) -> Any:

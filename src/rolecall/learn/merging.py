@@ -6,7 +6,7 @@ import copy
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Literal, Protocol, SupportsFloat, TypeAlias, TypeVar, runtime_checkable
+from typing import Any, Final, Literal, Protocol, SupportsFloat, TypeAlias, TypeVar, cast, runtime_checkable
 
 import msgspec
 import numpy as np
@@ -14,6 +14,7 @@ from msgspec import structs
 
 from rolecall.core.annotations import type_name
 from rolecall.core.errors import CallerError, ConfigError, WrongType, nearest
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
@@ -280,6 +281,19 @@ class Bulyan:
         return np.asarray(np.take_along_axis(rows, nearest_first[: len(rows) - 2 * self.faulty], axis=0).mean(axis=0))
 
 
+def apply_rule(rule: Rule, updates: Sequence[Update]) -> Tensors:
+    """Return the result of a rule; raise `CallerError` if a user's rule turns finite updates into NaN or infinity."""
+    return _require_finite(rule, rule(updates), [update.params for update in updates])
+
+
+def _require_finite(part: object, result: Tensors, inputs: Sequence[Tensors]) -> Tensors:
+    is_unchecked = is_packaged(part) or not isinstance(cast(object, result), Tensors)  # callers check the type
+    if is_unchecked or result.isfinite() or not all(each.isfinite() for each in inputs):
+        return result
+    hint = "If it divides by a norm or a distance, note that these can be zero"
+    raise CallerError(f"{getattr(part, '__name__', type(part).__name__)} returned NaN or infinite values. {hint}.")
+
+
 def count_needed_updates(rule: Rule) -> int:
     """Return the fewest updates that a rule merges; 1 for rules that are not known to need more."""
     if isinstance(rule, Krum):
@@ -411,7 +425,7 @@ def step_trained(
 ) -> tuple[Tensors, OptimizerState]:
     """Step only the trained tensors; a user's optimizer could otherwise make a running variance negative."""
     moved, state = optimizer.step(params.only("trained"), mean.only("trained"), state)
-    return mean.replace(moved), state
+    return mean.replace(_require_finite(optimizer, moved, [params, mean])), state
 
 
 class _Optimizer(ABC):

@@ -79,8 +79,8 @@ def metrics_spread(measured: Iterable[Measured]) -> dict[str, float]:
     for name, pairs in _by_name(measured).items():
         if len(pairs) < 2:
             continue
-        mean = _mean(pairs)
-        found[name] = math.sqrt(_mean([((value - mean) ** 2, samples) for value, samples in pairs]))
+        mean, unit = _mean(pairs), _choose_unit(pairs)
+        found[name] = unit * math.sqrt(_mean([((value / unit - mean / unit) ** 2, weight) for value, weight in pairs]))
     return found
 
 
@@ -102,7 +102,14 @@ def get_weight(measured: Measured, name: str) -> int:
 
 
 def _mean(pairs: list[tuple[float, int]]) -> float:
-    return sum(value * samples for value, samples in pairs) / sum(samples for _, samples in pairs)
+    unit = _choose_unit(pairs)
+    return unit * (sum(value / unit * samples for value, samples in pairs) / sum(samples for _, samples in pairs))
+
+
+def _choose_unit(pairs: list[tuple[float, int]]) -> float:
+    """Return 1, or the largest magnitude if squares could overflow, as with the perplexity of a diverged client."""
+    largest = max(abs(value) for value, _ in pairs)
+    return largest if largest > 1e150 else 1.0
 
 
 def weighted_metrics(scores: Iterable[Score]) -> Score:

@@ -286,3 +286,21 @@ def test_an_attacker_that_reads_along_recovers_samples_and_labels() -> None:
     relationships = {"server": {**app.relationships["server"], "victims": "client*/trainer"}}
     history = rc.run_sync(structs.replace(app, relationships=relationships))
     assert len([m for m in history.metrics if "victim" in m.values]) == 6
+
+
+@pytest.mark.parametrize("how", ["nan", "error", "error after a high loss"])
+def test_by_loss_does_not_keep_selecting_a_client_that_fails(how) -> None:
+    class Failing(Trainer):
+        async def fitted(self, params: rc.Tensors, step: Any, seed: int) -> Update:
+            if self.id.home != "client2":
+                return Update(params, 1, loss=1 / self.round)
+            if how == "error" or (how != "nan" and self.round > 1):
+                raise OSError("the disk has failed")
+            return Update(params, 1, loss=float("nan") if how == "nan" else 9.0)
+
+    app = changed(federation(rounds=12), "client", "trainer", class_=Failing)
+    app = added(app, "server", selector=rc.RoleSpec(LossSelector, options={"fraction": 0.5}))
+    history = rc.run_sync(app, engine="sim")
+    failures = [count for _, count in history.curve("failures")]
+    assert 2 <= sum(failures) <= 6  # it is tried again, about as often as the others
+    assert {name for names in trained_in(history).values() for name in names} >= {"client1", "client3", "client4"}

@@ -10,7 +10,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import etree, fedavg, gossip, hfl
 from rolecall.architectures.base import GradientTrainer, Learner, LocalTester, Trainer
-from rolecall.learn import ArrayDataset, Score, Update
+from rolecall.learn import ArrayDataset, LogisticRegression, Score, Update
 from tests.architectures import families
 
 from .test_builder_options import BUILDERS, DATA, MODEL, PEERS, TEST, samples
@@ -98,3 +98,9 @@ def test_the_deadline_and_the_quorum_of_a_tree_hold_for_its_tests(builder, role,
     assert rc.run_sync(app, engine="sim").last("test_failures") == 1
     with pytest.raises(rc.errors.ApplicationFailed, match="3 of the 4 required replies"):
         rc.run_sync(app, engine="sim", overrides=["quorum=1.0"])
+
+
+def test_run_warns_if_no_client_has_samples_to_test(caplog):
+    train, empty = (ArrayDataset(np.zeros((size, 64), "f"), np.zeros(size, int), 10) for size in (8, 0))
+    rc.run_sync(fedavg.app(LogisticRegression, [(train, empty)] * 2, rounds=2), engine="sim")
+    assert caplog.text.count("no client has held-out samples") == 1

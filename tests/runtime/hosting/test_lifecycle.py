@@ -310,6 +310,22 @@ async def test_a_stop_that_waits_says_for_what(world, settle) -> None:
         assert w.lines == ["warning a/patient: shutdown is waiting for a/patient.stubborn, which was cancelled"]
 
 
+@pytest.mark.virtual_time
+async def test_abandoned_work_is_reported(world, settle) -> None:
+    async with world() as w:
+        _, client = await opened(w)
+
+        async def call() -> None:
+            with pytest.raises(rc.errors.RoleLost):
+                await client.patient.stubborn(1000)
+
+        async with anyio.create_task_group() as calls:
+            calls.start_soon(call)
+            await settle()
+            await w.instance("a/patient").stop()
+        assert "a/patient.stubborn is abandoned. If it is in a thread, Python cannot exit" in w.lines[-1]
+
+
 async def test_a_new_role_may_take_the_name_of_one_that_ended(world) -> None:
     async with world() as w:
         _, client = await opened(w)

@@ -69,6 +69,7 @@ class Tolerant(rc.Role):
     _warned: frozenset[tuple[rc.RoleId, str]] = frozenset()
     _first_with: Mapping[str, rc.RoleId] = {}
     """The member whose warning has explained each mistake."""
+    _last_called = 0
     _most_called = 0
     """The largest number of members that a round has called."""
     _empty_rounds = 0
@@ -216,8 +217,9 @@ class Tolerant(rc.Role):
         """Report the members that failed; raise `QuorumMissed` if too few are left."""
         self.leave_out(failures, round)
         self.log(round=round, failures=len(failures))
-        self._most_called = max(self._most_called, len(good) + len(failures))
-        needed = max(1, Within(quorum=self.quorum).least(len(good) + len(failures)))
+        self._last_called = len(good) + len(failures)
+        self._most_called = max(self._most_called, self._last_called)
+        needed = max(1, Within(quorum=self.quorum).least(self._last_called))
         if len(good) < needed:
             cause = next(iter(failures.values()), None)
             raise rc.errors.QuorumMissed(f"{self.id}: round {round}", needed, len(good), failures) from cause
@@ -302,6 +304,13 @@ class Tolerant(rc.Role):
             self._warned |= {(who, kind)}
         if failures:
             load_adapter("services:fail_if_set")(self, failures)
+
+
+def require_updates(rule: Rule, count: int, server: str) -> None:
+    """Raise `ConfigError` for a rule that needs more than the `count` updates in a step of a server."""
+    if count < (needed := count_needed_updates(rule)):
+        problem = f"{type(rule).__name__} needs {needed} updates, and {server} combines {count}"
+        raise rc.errors.ConfigError("rule", problem, hint="Combine more clients at a time, or choose another rule")
 
 
 def choose_rule(role: rc.Role, rule: Rule, count: int, expected: int) -> Rule:

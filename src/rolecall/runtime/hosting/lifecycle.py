@@ -452,6 +452,9 @@ class RoleLifecycle(ABC):
             self.node.log("warning", self.id, f"shutdown is waiting for {busy}, which was cancelled")
             with anyio.move_on_after(ABANDON_S):
                 await self._ended.wait()
+            if not self._ended.is_set():
+                effect = "If it is in a thread, Python cannot exit before that returns"
+                self.node.log("warning", self.id, f"{busy} is abandoned. {effect}")
             self.abandon_threads()
             await self._ended.wait()
 

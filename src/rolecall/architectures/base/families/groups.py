@@ -7,6 +7,7 @@ from typing import Any
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.copies import with_own_copies
 from rolecall.architectures.base.collectives.gradients import CommonStepping
 from rolecall.architectures.base.collectives.parts import make_dense_codec
 from rolecall.architectures.base.families.elements import refuse_personal_layers
@@ -53,7 +54,7 @@ def connect_groups(
         refuse_personal_layers(build, "prsgd")
     elements = {**refer_to_codec(build), **(elements or {})}
     if (optimizer := build.get("optimizer")) is not None:
-        elements["outer_optimizer"] = rc.ElementSpec(value=optimizer)
+        elements["outer_optimizer"] = with_own_copies(rc.ElementSpec(value=optimizer))
     if optimizer is not None or ("optimizer" in build.defaults and build["transforms"]):
         arguments["extensions"] = [CommonStepping]
     return connect_peers(build, related or {"worker": {"members": "node*/worker"}}, elements, **arguments)

@@ -27,8 +27,9 @@ from rolecall.architectures.base.rounds.min_clients import (
     MinimumSettings,
     with_min_clients,
 )
-from rolecall.architectures.base.rounds.selectors import RandomSelector
+from rolecall.architectures.base.rounds.selectors import RandomSelector, count_share
 from rolecall.architectures.base.stoppers import EarlyStopper
+from rolecall.architectures.base.tolerance import require_updates
 from rolecall.architectures.base.training.testers import (
     ClientTester,
     ClientValidator,
@@ -61,6 +62,12 @@ def aggregation_elements(build: Build, kind: str = "aggregator") -> dict[str, rc
     slots = {slot.partition("_")[2]: slot for slot in ("update_rule", "server_optimizer") if slot in declared}
     given = {word: build.get(word) for word in ("rule", "optimizer")}
     return {slots.get(word, word): rc.ElementSpec(value=value) for word, value in given.items() if value is not None}
+
+
+def require_group_for_rule(build: Build, smallest: int, group: str) -> None:
+    """Raise `ConfigError` if a group of a tree is too small for the rule; its parent would exclude it in each round."""
+    if isinstance(fraction := build["fraction"], int | float):  # else it is expanded later
+        require_updates(build["rule"], count_share(fraction, smallest), f"the smallest {group} of {build.name}")
 
 
 def make_coordinator(

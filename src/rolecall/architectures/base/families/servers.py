@@ -28,12 +28,13 @@ from rolecall.architectures.base.families.rounds import (
 )
 from rolecall.architectures.base.rounds.compression import Codecs, with_codecs
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
-from rolecall.architectures.base.server.combining import SamplingServer, require_updates
+from rolecall.architectures.base.server.combining import SamplingServer
 from rolecall.architectures.base.server.gradients import GradientServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.server.shards import require_shardable, with_shards
 from rolecall.architectures.base.server.testers import BackgroundClientTester
 from rolecall.architectures.base.server.worker import Pushed, PushWorker
+from rolecall.architectures.base.tolerance import require_updates
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, Option, constructor_options
 from rolecall.learn import DEFAULT_BATCH_SIZE

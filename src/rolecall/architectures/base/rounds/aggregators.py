@@ -22,7 +22,7 @@ from rolecall.core.annotations import members_of
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.elements import Element
 from rolecall.core.tensors import Tensors
-from rolecall.learn.merging import InvalidUpdate, Weighting, step_trained, update_fault
+from rolecall.learn.merging import InvalidUpdate, Weighting, apply_rule, step_trained, update_fault
 from rolecall.learn.metrics import mean_metrics
 from rolecall.learn.transforms import Stage
 
@@ -73,6 +73,15 @@ class _Combiner(rc.Role):
         return find_needs(self)
 
 
+def _count_expected(role: UpdateAggregator | GradientStepper) -> int:
+    """Return the updates of a step without failures. A head forgets the children that it has only adopted."""
+    if not isinstance(role, TreeHead):
+        return role.state.expected
+    own, called = role.count_sampled()
+    role.state.expected = max(role.state.expected, own)
+    return max(role.state.expected, called)
+
+
 class UpdateAggregator(_Combiner):
     """Merges updates with an aggregation rule, and applies the server optimizer.
 
@@ -89,8 +98,8 @@ class UpdateAggregator(_Combiner):
     async def merged(self, updates: Mapping[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Return the next model, given the updates of a round that began with `params`."""
         updates = await load_adapter("services:screen")(self, updates, params)
-        rule = choose_rule(self, self.rule, len(updates), self.state.expected)
-        merged = await self.compute(rule, list(updates.values()), cost=0)
+        rule = choose_rule(self, self.rule, len(updates), _count_expected(self))
+        merged = await self.compute(apply_rule, rule, list(updates.values()), cost=0)
         samples = sum(update.samples for update in updates.values())
         merged = await transform_change(self, "on_result", merged, params, round=self._round, samples=samples)
         state = self.state.optimizer = resume_optimizer(self, self.state, self.state.optimizer)
@@ -124,9 +133,9 @@ class CollectiveAggregator(UpdateAggregator):
         return await self.merged(updates, params)
 
     @rc.service
-    async def expect_updates(self, count: int) -> None:
+    async def expect_updates(self, count: int, may_shrink: bool = False) -> None:
         """Set the number of updates in a round without failures, which decides how many a robust rule tolerates."""
-        self.state.expected = max(self.state.expected, count)
+        self.state.expected = count if may_shrink else max(self.state.expected, count)
 
     @rc.service
     async def streamed_weighting(self) -> Weighting | None:
@@ -153,19 +162,19 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
     @rc.task
     async def train(self, params: Tensors, round: int) -> learn.Update:
         """Run `steps` rounds on the children, each starting from the mean of the previous one."""
-        samples, means = 0, dict[str, float]()
+        samples, means = list[int](), dict[str, float]()
         with self.busy():
             for step in range(self.steps):
                 self._round = child_round = (round - 1) * self.steps + step + 1
                 params = await self.prepare_download(params, child_round)
                 with self._skipping_empty_round(child_round):
                     updates = await self._collect_updates(params, child_round)
-                    self.state.expected = max(self.state.expected, self._most_called)
                     params = await self.merged(updates, params)
                     self._require_server_transforms()
                     require_transformed(self, "on_result", reset=True)
-                    samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())
-        return learn.Update(params, samples, means.pop("loss", None), means)
+                    samples.append(sum(each.samples for each in updates.values()))
+                    means = mean_metrics(updates.values())
+        return learn.Update(params, sum(samples) // max(1, len(samples)), means.pop("loss", None), means)
 
     async def _collect_updates(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
         """Return the updates of the children, or their running mean alone where nothing needs them all."""
@@ -283,19 +292,21 @@ class GradientStepper(_Combiner):
         Without an `update_rule`, the gradients are weighted by their samples, or all `equal`.
         """
         gradients = await load_adapter("services:screen")(self, gradients, params)
-        mean = await self.compute(self._combine, list(gradients.values()), equal, cost=0)
+        rule = self.update_rule
+        rule = None if rule is None else choose_rule(self, rule, len(gradients), _count_expected(self))
+        mean = await self.compute(self._combine, list(gradients.values()), rule, equal, cost=0)
         mean = await transform_result(self, "on_result", mean, params, round)
         step = partial(learn.apply_gradient, lr=learn.lr_at(self.lr, round), memory=self.state.memory)
         found = await self.compute(step, self.model, params, mean, cost=0)
         self.state.memory = found.memory
         return found.update.params
 
-    def _combine(self, gradients: list[learn.Gradient], equal: bool) -> learn.Gradient:
+    def _combine(self, gradients: list[learn.Gradient], rule: learn.Rule | None, equal: bool) -> learn.Gradient:
         mean = learn.mean_gradient(gradients, equal=equal)
-        if self.update_rule is None:
+        if rule is None:
             return mean
-        rule = choose_rule(self, self.update_rule, len(gradients), self.state.expected)
-        merged = rule([learn.Update(each.values.replace(each.buffers), each.samples, each.loss) for each in gradients])
+        updates = [learn.Update(each.values.replace(each.buffers), each.samples, each.loss) for each in gradients]
+        merged = apply_rule(rule, updates)
         buffers = merged.select({name: name for name in mean.buffers})
         return msgspec.structs.replace(mean, values=mean.values.replace(merged.only("trained")), buffers=buffers)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -66,7 +67,8 @@ class LossSelector(_ShareSelector):
     """Selects the fraction of the clients with the highest latest training loss.
 
     Clients that have not trained yet come first. This is Power-of-Choice with previously reported losses (Cho et al.
-    2020). The losses come from the topic `trained` of the relationship `trainers`.
+    2020). The losses come from the topic `trained` of the relationship `trainers`. A selected client that reports no
+    finite loss gets the lowest one, so it is tried again once the losses of others have fallen below that.
     """
 
     trainers: rc.Group[Worker] = rc.many()
@@ -92,7 +94,11 @@ class LossSelector(_ShareSelector):
                 hint = "Make the trainer report a loss, or use another selector"
                 raise rc.errors.ConfigError(f"{self.id}: LossSelector", f"{source} reports no loss", hint=hint)
             losses[source] = loss
-        return self._choose_lowest(clients, lambda client: -losses.get(client, float("inf")))
+        lowest = min(filter(math.isfinite, losses.values()), default=-math.inf)
+        losses = {source: loss if math.isfinite(loss) else lowest for source, loss in losses.items()}
+        chosen = self._choose_lowest(clients, lambda client: -losses.get(client, math.inf))
+        self._losses = losses | dict.fromkeys(chosen, -math.inf)  # until they report
+        return chosen
 
     def snapshot(self) -> dict[rc.RoleId, float | None] | None:
         return dict(self._read_losses())

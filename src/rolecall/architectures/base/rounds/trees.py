@@ -83,6 +83,10 @@ class TreeHead(_TreeParent):
             return children
         return children.only(draw_members(self.rng("select", step), children.ids, count))
 
+    def count_sampled(self) -> tuple[int, int]:
+        """Return how many of its own children train in a step, and how many the last step has called in all."""
+        return count_share(self._given_fraction, len(self.describe_head().children)), self._last_called
+
     def _list_assigned(self) -> list[rc.RoleId]:
         return [child for child in self._assigned or () if not is_lost(self, child)]
 

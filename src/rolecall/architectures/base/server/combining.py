@@ -13,13 +13,13 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging, resume_optimizer, warn_once
 from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
-from rolecall.architectures.base.tolerance import choose_rule
+from rolecall.architectures.base.tolerance import choose_rule, require_updates
 from rolecall.architectures.base.transforming import transform_change
-from rolecall.core.errors import ConfigError, QuorumMissed
+from rolecall.core.errors import QuorumMissed
 from rolecall.core.options import added_later, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
-from rolecall.learn.merging import count_needed_updates, step_trained
+from rolecall.learn.merging import apply_rule, step_trained
 from rolecall.learn.transforms import Stage
 
 _SHUFFLED: Final = 1_000
@@ -63,7 +63,8 @@ class SamplingServer(ParameterServer):
                 raise
             warn_once(self, None, "%s got %d of %d updates, so such steps are skipped.", name, len(updates), expected)
             return None
-        return (await self.compute(adapted, updates)).of_spec(updates[0].params.spec, f"the result of {name}")
+        merged = await self.compute(apply_rule, adapted, updates)
+        return merged.of_spec(updates[0].params.spec, f"the result of {name}")
 
 
 def _draw_order(rng: np.random.Generator, count: int) -> Iterator[int]:
@@ -74,13 +75,6 @@ def _draw_order(rng: np.random.Generator, count: int) -> Iterator[int]:
             drawn.add(index)
             yield index
     yield from (index for index in map(int, rng.permutation(count)) if index not in drawn)
-
-
-def require_updates(rule: Rule, count: int, server: str) -> None:
-    """Raise `ConfigError` for a rule that needs more than the `count` updates in a step of a server."""
-    if count < (needed := count_needed_updates(rule)):
-        problem = f"{type(rule).__name__} needs {needed} updates, and {server} combines {count}"
-        raise ConfigError("rule", problem, hint="Put more clients in a step, buffer or tier, or choose another rule")
 
 
 class MergingServer(SamplingServer):

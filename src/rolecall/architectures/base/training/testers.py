@@ -155,6 +155,8 @@ class ClientTester(PeriodicTests):
             self.log_means(round, "client", scores, **await self._pool(scores, round), test_failures=failures)
         elif failures:
             self.log(round=round, test_failures=failures)
+        elif testers and not isinstance(self, Tester):
+            warn_once(self, "untested", "round %d is not tested: no client has held-out samples. Give test=.", round)
 
     async def _pool(self, scores: list[Score], round: int) -> dict[str, float]:
         if not get_summable_metrics(model := getattr(self, "model", None)):

@@ -1,0 +1,31 @@
+"""Copies of a user's rule or server optimizer, whose attributes may hold state."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from typing import Any
+
+from msgspec import UNSET, structs
+
+import rolecall as rc
+from rolecall.core.errors import summary_of
+from rolecall.core.randomness import is_packaged
+from rolecall.learn.pytorch.notices import warn_once
+
+
+def with_own_copies(element: rc.ElementSpec) -> rc.ElementSpec:
+    """Return an element of which each role gets a copy, as it does in a process of its own."""
+    part = element.value
+    is_stateless = part is UNSET or inspect.isfunction(part) or is_packaged(part)
+    return element if is_stateless or element.initialize else structs.replace(element, initialize=copy_part)
+
+
+def copy_part(part: Any) -> Any:
+    """Return a deep copy, or the object itself if it cannot be copied."""
+    try:
+        return copy.deepcopy(part)
+    except Exception as error:
+        shared = "so roles and runs in one process share it. Keep no state in its attributes"
+        warn_once(f"{type(part).__name__} cannot be copied ({summary_of(error)}), {shared}.")
+        return part

@@ -1,0 +1,105 @@
+"""Robust rules and weights where clients form cells or clusters."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import etree, fedavg, hfl, ifca
+from rolecall.errors import ConfigError
+from rolecall.learn import ArrayDataset, LogisticRegression, Median, Transform, TrimmedMean
+
+
+class Fixed(Transform):
+    """Each client sends `value(number, round)` in all coordinates; the results are noted, and not applied."""
+
+    def __init__(self, value):
+        self.value, self.results = value, []
+
+    def on_client(self, change, context):
+        number = int("".join(filter(str.isdigit, context.client)))
+        return change * 0 + self.value(number, context.round)
+
+    def on_result(self, change, context):
+        self.results.append(abs(float(change.flat[0])))
+        return change * 0
+
+
+def build(builder, fixed, **options):
+    return builder.app(LogisticRegression, "digits", transforms=[fixed], seed=1, **options)
+
+
+@pytest.mark.parametrize(("builder", "options"), [(fedavg, {}), (ifca, {"clusters": 1})])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_trimming_keeps_its_tolerance_when_a_client_fails(builder, options, is_lost):
+    def value(number, round):
+        if number == 10 and round > 1 and not is_lost:
+            raise OSError("the disk has failed")
+        return [0, 1, 2, 3, 4, 5, 6, 1000, 1000, 7][number - 1]
+
+    app = build(builder, fixed := Fixed(value), clients=10, rounds=4, devices=1, rule=TrimmedMean(0.2), **options)
+
+    async def main():
+        async with rc.simulation(app) as sim:
+            await sim.until(lambda: fixed.results)
+            if is_lost:
+                sim.at(sim.time_s).crash("client10", how="reset")
+            await sim.finished()
+
+    rc.simulate(main)
+    assert fixed.results == pytest.approx([4.5, 4, 4, 4])
+
+
+def test_cell_trims_as_before_once_it_has_given_back_adopted_devices():
+    fixed = Fixed(lambda number, round: [0, 1, 2, 10, 100][(number - 1) % 5])
+    app = build(hfl, fixed, clients=10, rounds=14, steps=1, lr=1.0, devices=1, rule=TrimmedMean(0.2))
+
+    async def main():
+        async with rc.simulation(rc.with_policy(app, "rerun")) as sim:
+            await sim.until(lambda: len(fixed.results) == 2)
+            sim.at(sim.time_s).crash("cell2", how="reset", for_s=0.5)
+            return await sim.finished()
+
+    adoptions = {each.values["round"] for each in rc.simulate(main).metrics if "adopted" in each.values}
+    assert adoptions and max(adoptions) < 10
+    assert fixed.results == pytest.approx([13 / 3] * 14)
+
+
+@pytest.mark.parametrize(
+    ("builder", "options"),
+    [
+        (hfl, {"clients": 10, "cells": 4}),
+        (hfl, {"clients": 7, "fraction": 0.7}),
+        (etree, {"clients": 10, "clusters": (4,)}),
+        (etree, {"clients": 7, "fraction": 0.7}),
+    ],
+)
+def test_group_that_is_too_small_for_the_rule_is_refused(builder, options):
+    with pytest.raises(ConfigError, match=r"Median needs 3 updates, and the smallest (cell|cluster) .* combines 2"):
+        builder.app(LogisticRegression, "digits", rule=Median(), **options)
+
+
+def test_cluster_is_weighted_by_the_samples_of_all_its_steps():
+    sizes, steps = [1000, 10, 100, 100], []
+
+    def value(number, round):
+        steps.extend([sizes[number - 1]] * (number <= 2))
+        return 0.5 * (number <= 2)  # so the first cluster moves by 1 in a round, and the result is its weight
+
+    data = [ArrayDataset(np.zeros((size, 64), "f"), np.zeros(size, int), 10) for size in sizes]
+    options = {"test": data[1], "fraction": 0.5, "steps": (2,), "rounds": 8, "seed": 1}
+    rc.run_sync(etree.app(LogisticRegression, data, transforms=[fixed := Fixed(value)], **options), engine="sim")
+    totals = np.reshape(steps, (8, 2)).sum(axis=1)
+    assert 1010 in totals
+    assert fixed.results == pytest.approx(totals / (totals + 200))
+
+
+def test_resuming_with_fewer_clusters_names_the_discarded_model(tmp_path, caplog):
+    def train(**options):
+        app = ifca.app(LogisticRegression, "digits", clients=6, partition="shards(2)", seed=1, **options)
+        return rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last")
+
+    train(clusters=3, rounds=1)
+    assert train(clusters=2, rounds=2, fraction=0.2).status == "ok"
+    assert "clusters=2 discards the saved models of 2 clients" in caplog.text
