@@ -30,6 +30,7 @@ from rolecall.core.options import with_default
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Rule, Update
+from rolecall.learn.merging import count_needed_updates
 from rolecall.learn.model import NO_TENSORS
 
 __all__ = ("FedATServer", "Tier", "app")
@@ -166,7 +167,14 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     def _form_tiers(self) -> None:
         latencies_s = self.tiering.latencies_s
         ranked = sorted(latencies_s, key=lambda client: (latencies_s[client], natural_key(client)))
-        for number, ranks in enumerate(np.array_split(np.arange(len(ranked)), min(self.tiers, len(ranked)))):
+        tiers = most = min(self.tiers, len(ranked))
+        needed = 1 if self.update_rule is None else count_needed_updates(self.update_rule)
+        while tiers > 1 and count_share(self.fraction, len(ranked) // tiers) < needed:
+            tiers -= 1
+        if tiers < most:
+            text = "%d clients are too few for %d tiers with this rule, so they form %d."
+            self.logger.warning(text, len(ranked), most, tiers)
+        for number, ranks in enumerate(np.array_split(np.arange(len(ranked)), tiers)):
             self.tiering.tiers.append(Tier([], self.params))
             for rank in ranks:
                 self._place(ranked[int(rank)], number)

@@ -83,10 +83,17 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
             self.buffer = await merging(self, self.params, self._add, self.buffer, worker, update, weight)
 
     async def after_job(self) -> None:
-        workers = chain(self.clocks.busy, self.clocks.idle)  # iterating over `clocks` would copy them all
-        is_stuck = self.distinct and not any(self.may_start(worker, self.clocks) for worker in workers)
-        if len(self.buffer.senders) >= self.buffer_size or is_stuck:
+        if len(self.buffer.senders) >= self.buffer_size or self._is_stuck():
             await self.flush()
+
+    async def _begin_round(self) -> None:
+        await super()._begin_round()
+        if self.buffer.senders and self._is_stuck():  # the others have left, or the run has resumed with `distinct`
+            await self.flush()
+
+    def _is_stuck(self) -> bool:
+        workers = chain(self.clocks.busy, self.clocks.idle)  # iterating over `clocks` would copy them all
+        return self.distinct and not any(self.may_start(worker, self.clocks) for worker in workers)
 
     async def finish_round(self) -> None:
         if self.buffer.senders and self.state.round + 1 >= self.rounds:

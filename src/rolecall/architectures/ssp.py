@@ -26,6 +26,13 @@ class StaleSynchronousServer(BarrierServer, takes="rounds staleness lr quorum de
     def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
         return self.jobs_done == 0 if self._selects_for_steps() else clocks[worker] - clocks.slowest <= self.staleness
 
+    async def _prepare(self) -> None:
+        await super()._prepare()
+        clocks, excluded = self.progress.clocks, self.progress.excluded
+        active = [clock for who, clock in clocks.items() if who in self.trainers and who not in excluded]
+        if active and max(active) - min(active) > self.staleness + 1 and not self._selects_for_steps():
+            clocks |= dict.fromkeys(clocks, max(active))  # saved with a looser bound; else the slowest would run alone
+
     def _has_barrier(self) -> bool:
         return self.staleness == 0
 

@@ -101,6 +101,11 @@ class _Stopper(rc.Extension, Tolerant):
 class EarlyStopper(_Stopper, RoundCoordinator):
     """Extends a coordinator: stops the run based on its logged metrics, as the element `early_stopping` specifies."""
 
+    async def setup(self) -> None:
+        await super().setup()
+        if (stopping := self.state.stopping) is not None and stopping.version is not None:
+            self._empty_rounds = max(0, stopping.round - stopping.version)  # so that skipped rounds keep that version
+
     async def round(self, round: int, params: Tensors) -> Tensors:
         params = await super().round(round, params)  # type: ignore[safe-super]
         if not isinstance(self, PeriodicTests) or self.is_test_due(round):

@@ -20,7 +20,7 @@ import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
-from rolecall.architectures.base.host import get_work_ahead_check
+from rolecall.architectures.base.host import get_work_ahead_check, warn_once
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator, GradientAggregator
 from rolecall.architectures.base.rounds.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import (
@@ -123,7 +123,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         """Select clients, call them, merge their results, and test the new model."""
         if not self.quorum and not self.clients:
             await self._await_member(self.clients, round)
-        chosen = await self.selector.select(round, self._list_clients())  # select
+        chosen = await self._select(round)  # select
         params = await self.prepare_download(params, round)  # download
         self._selected = self._drop_departed(chosen)
         with self._skipping_empty_round(round):
@@ -133,6 +133,17 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
                 self.log_means(round, "train", measured, clients=len(measured))
         await self.after_round(round, params)  # test
         return params
+
+    async def _select(self, round: int) -> list[rc.RoleId]:
+        """Return the selector's choice, and warn of any part of it that the round cannot follow."""
+        offered = self.clients
+        chosen = await self.selector.select(round, self._list_clients())
+        if unknown := [who for who in chosen if who not in offered and who not in self.clients]:
+            text = "round %d: the selector chose %r, which is not a client. Return ids from its argument `clients`."
+            warn_once(self, "unknown", text, round, str(unknown[0]))
+        if len(set(chosen)) < len(chosen):
+            warn_once(self, "twice", "round %d: the selector chose a client twice; it trains and counts once.", round)
+        return chosen
 
     def _list_clients(self) -> list[rc.RoleId]:
         """Return the clients; a long list is made again only if they have changed, or a selector has changed it."""

@@ -75,7 +75,8 @@ class LossSelector(_ShareSelector):
     needs = ("client_reports",)
 
     _losses: Mapping[rc.RoleId, float | None] = {}
-    _events: rc.types.Subscription[TrainingReport] | None = None
+    _subscriptions: Sequence[rc.types.Subscription[TrainingReport]] = ()
+    _subscribed: frozenset[rc.RoleId] = frozenset()
 
     async def setup(self) -> None:
         self._stack = AsyncExitStack()
@@ -85,9 +86,10 @@ class LossSelector(_ShareSelector):
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
-        if self._events is None:  # not in `setup`, which does not wait for the trainers'
-            self._events = self.trainers.subscribe(Worker.trained, overflow="latest")
-            await self._stack.enter_async_context(self._events)
+        if new := [who for who in self.trainers if who not in self._subscribed]:  # `setup` would not wait for them
+            events = self.trainers.only(new).subscribe(Worker.trained, capacity=len(new), overflow="latest")
+            self._subscriptions = (*self._subscriptions, await self._stack.enter_async_context(events))
+            self._subscribed = self._subscribed.union(new)
         losses: dict[rc.RoleId, float] = {}
         for source, loss in self._read_losses().items():
             if loss is None:
@@ -100,6 +102,11 @@ class LossSelector(_ShareSelector):
         self._losses = losses | dict.fromkeys(chosen, -math.inf)  # until they report
         return chosen
 
+    @trainers.on_leave
+    async def _forget_subscription(self, who: rc.RoleId) -> None:
+        """Subscribe to a lost client again if it returns."""
+        self._subscribed -= {who}
+
     def snapshot(self) -> dict[rc.RoleId, float | None] | None:
         return dict(self._read_losses())
 
@@ -109,8 +116,8 @@ class LossSelector(_ShareSelector):
 
     def _read_losses(self) -> Mapping[rc.RoleId, float | None]:
         """Return the latest loss of each client, with the reports that have arrived since the last call."""
-        if self._events is not None:
-            self._losses = {**self._losses, **{source: report.loss for source, report in self._events.drain()}}
+        reports = {source: report.loss for events in self._subscriptions for source, report in events.drain()}
+        self._losses = {**self._losses, **reports}
         return self._losses
 
 

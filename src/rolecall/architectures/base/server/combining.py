@@ -62,6 +62,7 @@ class SamplingServer(ParameterServer):
             if self.quorum:
                 raise
             warn_once(self, None, "%s got %d of %d updates, so such steps are skipped.", name, len(updates), expected)
+            self._has_skipped_step = True
             return None
         merged = await self.compute(apply_rule, adapted, updates)
         return merged.of_spec(updates[0].params.spec, f"the result of {name}")

@@ -205,6 +205,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         if params is not self.state.params:  # the first round, or an extension has changed the model
             self._offered = None
         self.state.params = params
+        version, self._has_skipped_step = self.version, False
         await self._begin_round()
         while True:
             await self._start_workers()
@@ -218,6 +219,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
         await self.finish_round()
         if not self._measured and not self.quorum:
             self._report_empty_round(round, "every job has failed")
+        elif self._has_skipped_step and self.version == version:
+            self._report_empty_round(round, "too few updates have arrived for the rule")
         self.log(round=round, failures=self._failures)
         self._selected = list(dict.fromkeys(worker for worker, _ in self._measured))
         self.name_odd_metrics(dict(self._measured), round)
@@ -330,8 +333,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
             if worker not in self.trainers:  # a worker that has been restarted is tried at once
                 excluded[worker] = Exclusion(exclusion.why, 0, 0)
         absent = [worker for worker in self.trainers if worker not in self.clocks]
-        for worker in absent:
-            if worker in known and worker not in excluded:  # the run has been resumed
+        for worker in () if self.clocks else absent:  # a resumed run begins with the saved clocks
+            if worker in known and worker not in excluded:
                 self.clocks.admit(worker)
         slowest = self.clocks.slowest
         for worker in absent:
