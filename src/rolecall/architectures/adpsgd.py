@@ -19,7 +19,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.peers import PEERS, TrainingSettings, assemble_peers, neighbours
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import is_newcomer, merging
 from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.exchange import PeerCaller
@@ -91,6 +91,11 @@ class ExchangeAggregator(SharingRole, PeerCaller):
         if self.exchange_sharing is not None and overrides(self, ExchangeAggregator, ("exchange", "merge")):
             problem = f"{type(self).__name__} overrides `exchange` or `merge`, which a sharing method replaces"
             raise ConfigError("sharing", problem, hint="Keep both, or send whole models")
+
+    async def teardown(self) -> None:
+        is_unasked = self.mode == "passive" and self._has_answered is None and type(self.state) is ExchangeState
+        if is_unasked and self.state.added and not self.state.merged:
+            self.logger.warning("no neighbour has asked it for an exchange. Connect it to an active node.")
 
     @rc.service
     async def start(self, params: Tensors) -> None:
@@ -215,6 +220,7 @@ class ADPSGDWorker(RejoiningReplica):
     """
 
     lockstep = False
+    skips_rounds: ClassVar[bool] = True
     aggregator: ExchangeAggregator = rc.one()
     latest: Tensors | None = None  # as the aggregator held it last
 
@@ -233,10 +239,15 @@ class ADPSGDWorker(RejoiningReplica):
     async def adopt_model(self, found: CommonModel) -> None:
         await super().adopt_model(msgspec.structs.replace(found, params=None))  # the aggregator holds the model
         self.latest = found.params
+        await self.aggregator.start(self.current_params)
         await self.aggregator.overwrite(self.current_params)
 
     async def main(self) -> None:
+        if is_newcomer(self) and not self.model_round:
+            await self.rejoin_peers()  # first, or its aggregator would answer with the untrained model
         await self.aggregator.start(self.model.parameters())
+        if self.state.round and self.latest is None:  # a peer that is added at a resume downloads it at once
+            self.latest = await self.aggregator.value()
         while self.state.round < self.rounds:
             await self.safe_point()
             await self.rejoin_peers()

@@ -273,7 +273,7 @@ class StepCoordinator(Tolerant):
     async def run(self) -> None:
         formation = self._formation
         formation.members = self.workers
-        if formation.may_change:  # after a restart, the workers may be in other rounds than this role
+        if formation.may_change or await self._has_new_workers():  # after a restart too, their rounds may differ
             await self._reform()
         while self.state.round < await self.count_rounds():
             await self.safe_point()
@@ -317,6 +317,10 @@ class StepCoordinator(Tolerant):
         else:
             self.state.round += 1
             formation.failed_attempts = 0
+
+    async def _has_new_workers(self) -> bool:
+        """Return whether the run has resumed with workers that its checkpoint lacks."""
+        return self.state.round > 0 and any(not each.round for each in (await self._ask_progress()).values())
 
     async def _ask_progress(self) -> rc.Replies[StepProgress]:
         members = self._formation.members.within(quorum=0, deadline_s=self.deadline_s)

@@ -45,6 +45,7 @@ from rolecall.architectures.base.peers.sharing import (
 )
 from rolecall.architectures.base.privacy.building import AnySecure
 from rolecall.architectures.base.privacy.secure_peers import MASKED_MESSAGES, NeighbourSum
+from rolecall.architectures.base.tolerance import choose_rule
 from rolecall.architectures.base.training.releasing import holds_tensors
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
@@ -181,6 +182,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
             why = f"{type(rule).__name__} needs the models of {needed} neighbours, and it has {len(models)}"
             self._report_unmixed(round, "rule", f"{why}; give it more neighbours")
             return await self._merge_received(own, {}, lambda _: own, self.state.round)
+        rule = choose_rule(self, rule, 1 + len(models), 1 + self._count_sources(round))
 
         def merge(found: Mapping[rc.RoleId, Tensors]) -> Tensors:
             updates = [Update(own.replace(model), 1, None) for model in (own, *found.values())]

@@ -88,6 +88,9 @@ class EdgeGossipNode(GossipNode, takes="rounds batch_size lr test_every budget_s
         self.log(round=round + 1, data_fraction=len(data) / len(self.data))
         return trained
 
+    def _number_steps(self, steps: range, round: int) -> int:
+        return round  # the number of steps varies, so two rounds may begin with the same one
+
     def _count_steps(self, whole_epoch: int) -> int:
         step_s, budget_s = self.state.step_s, self.budget_s * (1 + _ROUNDING)
         if step_s is None:

@@ -14,7 +14,7 @@ participants before each global average, and form groups from these until the ne
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TypeVar, Unpack
 
@@ -31,7 +31,7 @@ from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregat
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.groups import GROUPS, NO_CODEC, NO_COMMON_MODEL, assemble_groups
 from rolecall.architectures.base.families.peers import TrainingSettings
-from rolecall.architectures.base.host import is_lost, merging, tolerates_losses
+from rolecall.architectures.base.host import is_lost, is_newcomer, merging, tolerates_losses
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
@@ -43,6 +43,8 @@ from rolecall.learn import Update, validate_updates
 __all__ = ("Contribution", "GroupAggregator", "GroupMean", "WAGMAWorker", "app", "group_of")
 
 T = TypeVar("T")
+_UNTRAINED = -2
+"""The step of the initial model of a worker that has joined late, which would pull the others back."""
 
 
 class Contribution(msgspec.Struct, frozen=True):
@@ -124,8 +126,9 @@ class GroupAggregator(Tolerant):
             members = present_among(self.members, group).within(quorum=1, deadline_s=self.deadline_s)
         else:
             members = self.members.only(group)
-        given = await members.call(GroupAggregator.contribute)
+        given: Mapping[rc.RoleId, Contribution] = await members.call(GroupAggregator.contribute)
         mine = given[self.id].params
+        given = {who: one for who, one in given.items() if one.step != _UNTRAINED} or given
         updates = {who: Update(one.params, 1, 0.0) for who, one in given.items()}
         models = await merging(self, mine, validate_updates, updates, mine)
         mean = await merging(self, mine, Tensors.mean, [model.params for model in models.values()])
@@ -156,7 +159,7 @@ class WAGMAWorker(Matchmaker, Peer, takes="rounds local_steps batch_size lr test
     async def setup(self) -> None:
         await super().setup()
         if self.state.round == 0:
-            await self.group.offer(Contribution(self.params, -1))
+            await self.group.offer(Contribution(self.params, _UNTRAINED if is_newcomer(self) else -1))
 
     async def main(self) -> None:
         if tolerates_losses(self) and not self.members:

@@ -360,6 +360,9 @@ class WorldDirectory(Directory):
         """Bind a role that is new or has come back, if a local role has asked for it or for a pattern it matches."""
         listed = any(matches(pattern, role) for pattern in self._patterns)
         if not was_dormant:
+            if listed and (known := self._remotes.get(role)) is not None and not known.listed:
+                known.listed = True  # it was asked for by name before this announcement arrived
+                self.changed((role,))
             if listed or role in self._asked or role in self._gone:
                 self._bind(self._node, role, location, listed=listed)
         elif listed or role in self._asked:

@@ -51,6 +51,11 @@ def warn_of_lost_state(role: rc.Role, has_state: object) -> None:
         role.logger.warning('%s has restarted without its %s. Restore them with on_failure="rerun".', role.id, lost)
 
 
+def is_newcomer(role: rc.Role) -> bool:
+    """Return whether the node of a role has joined while others were at work."""
+    return bool(_get_host(role).node.is_newcomer)
+
+
 def resume_optimizer(role: rc.Role, kept: Any, state: OptimizerState) -> OptimizerState:
     """Return `state`, or an empty one if the run has resumed with another optimizer than `kept.optimizer_class`.
 

@@ -103,12 +103,12 @@ def _read_counts(roles: Iterable[ResolvedRole], element: str, attribute: str) ->
 
 
 def can_catch_up(run: RunState, role: RoleId) -> bool:
-    """Return whether a role in lockstep skips to the round of its peers when it joins late."""
+    """Return whether a role skips to the round of its peers when it joins late."""
     return bool(getattr(run.roles[role].role_class, "skips_rounds", False))
 
 
 def find_lagging_roles(run: RunState) -> set[RoleId]:
-    """Return the roles whose peers were ahead of them, in lockstep, in the checkpoint that the run resumes from."""
+    """Return the roles that are behind their peers in the checkpoint of a resumed run: in lockstep, or missing."""
     if run.checkpoints is None or (resumed := run.checkpoints.resumed) is None:
         return set()
     rounds = {role: 0 for role in run.lockstep_mains if can_catch_up(run, role)}
@@ -118,4 +118,8 @@ def find_lagging_roles(run: RunState) -> set[RoleId]:
         rounds[role] = (round_of(read_snapshot(saved, role, kind).state) if kept is None else kept.round) or 0
     common = min(resumed.round, max(rounds.values(), default=0))
     started = {RoleId(call.role).home for call in calls(run.app)}
-    return {role for role, round in rounds.items() if round < common and role.home not in started}
+    behind = {role for role, round in rounds.items() if round < common}
+    asynchronous = {role for role in run.asynchronous_roles if can_catch_up(run, role)}
+    if not asynchronous.isdisjoint(resumed.roles):
+        behind |= asynchronous.difference(resumed.roles)
+    return {role for role in behind if role.home not in started}

@@ -109,6 +109,7 @@ class NodeContext(ABC):
         "errors",
         "gate",
         "incarnation_",
+        "is_newcomer",
         "logger",
         "loop",
         "name",
@@ -145,6 +146,8 @@ class NodeContext(ABC):
         self.round_watcher: RoundWatcher | None = None
         self.reset_roles: tuple[RoleId, ...] = ()
         """The roles that were lost with a former life of this node, and have started again without a snapshot."""
+        self.is_newcomer = False
+        """Whether the node has joined while others were at work, and has lost nothing in a former life."""
         self.tracer: NodeTracer | None = None
         self.on_safe_point: Callable[[Any, str], Coroutine[Any, Any, None]] | None = None
         """Awaited with a role instance and the name of its routine that has come to a safe point."""

@@ -145,7 +145,7 @@ class Matchmaker(Tolerant):
             self._silent = (step, set())
         silent = self._silent[1]
         while leader := next((who for who in self._expect(among) if who not in silent), None):
-            self._leader = leader
+            self._leader, returns = leader, self._desk.returns[leader]
             deadline_s = None if leader == self.id or self.deadline_s is None else POLL_S + self.deadline_s
             asked = self.members.only([leader]).within(quorum=0, deadline_s=deadline_s, wait_for_transfers=True)
             replies = await asked.call(channel, *args)
@@ -155,7 +155,8 @@ class Matchmaker(Tolerant):
             is_absent = leader != self.id and isinstance(error, rc.errors.RoleLost | rc.errors.DeadlineExceeded)
             if not is_absent and not isinstance(error, rc.Refused):
                 raise error
-            silent.add(leader)
+            if returns == self._desk.returns[leader]:  # else the call has failed with its former life
+                silent.add(leader)
         raise CallerError(
             f"{self.id}: no member that it reaches can lead step {step}, and {self._desk.broken_links}. "
             "Repair the links, or run without these nodes."
@@ -339,6 +340,7 @@ class Matchmaker(Tolerant):
     @members.on_late_join
     async def accept_as_leader(self, who: rc.RoleId) -> None:
         """Stop skipping a member that has returned; it takes itself for the leader, and would wait alone."""
+        self._desk.returns[who] += 1
         if self._silent is not None:
             self._silent[1].discard(who)
 
@@ -457,6 +459,7 @@ class _Desk:
     asked_s: dict[rc.RoleId, float] = field(default_factory=dict[rc.RoleId, float])
     known: set[rc.RoleId] = field(default_factory=set[rc.RoleId])
     checked: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
+    returns: Counter[rc.RoleId] = field(default_factory=Counter[rc.RoleId])
     is_checking: bool = False
     refused_step: float = -math.inf
     broken_links: str = ""

@@ -77,6 +77,21 @@ class GraphPeer(Peer):
     changing_graph: ChangingGraph | LabelOverlay | None = rc.element(optional=True)
     uses_changing_graph = True
 
+    async def setup(self) -> None:
+        await super().setup()
+        graph, state = self.changing_graph, self.state
+        if isinstance(graph, LabelOverlay):
+            if state.overlay_k not in (0, graph.k) or set(state.overlay or ()) != set(graph.members):
+                state.overlay = None  # the run has resumed with another k, or with more nodes
+            state.overlay_k = graph.k
+
+    def _count_sources(self, round: int) -> int:
+        """Return how many neighbours would send to this peer in a round if none were lost."""
+        graph, overlay = self.changing_graph, self.state.overlay
+        if isinstance(graph, ChangingGraph):
+            return len(graph.senders_to(self, round))
+        return len(overlay[self.id] if graph and overlay else {*self.neighbours, *self._absences.missing} - {self.id})
+
     async def neighbours_in(self, round: int) -> rc.Group[GraphPeer]:
         """Return the live neighbours to send to in a round (counted from 0)."""
         graph = self.changing_graph

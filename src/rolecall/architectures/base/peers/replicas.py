@@ -45,6 +45,7 @@ class _KeywordFields(msgspec.Struct, kw_only=True):
     reachable_peers: int = 0
     is_cut_off: bool = False
     is_unmixed: bool = False
+    overlay_k: int = 0
 
 
 class PeerState(_KeywordFields):
@@ -52,7 +53,7 @@ class PeerState(_KeywordFields):
 
     Attributes:
         rejoined: for each neighbour that was lost and has returned, the round from which the two exchange again.
-        overlay: the neighbours of every node in the topology `knn`.
+        overlay: the neighbours of every node in the topology `knn`; `overlay_k` is its k, or 0 if that is unknown.
         sharing_state: the state of the sharing method, which `sharing_name` names.
         downloaded_round: the round that the node skips to after downloading the model of a peer that was ahead.
         reachable_peers: how many peers, including itself, it could average with in its last round; 0 if not tracked.
@@ -216,13 +217,17 @@ class Replica(RoundHooks, Worker):
         try:
             trained = await merging(self, params, require_finite, found.update.params, what, found.memory)
             if self.transforms_each_call:
-                step = extent["steps"].start if "steps" in extent else round
+                step = self._number_steps(extent["steps"], round) if "steps" in extent else round
                 trained = await self.transform_trained(trained, params, round, found.update.samples, step)
         except NotFinite as error:
             self._discard_round(error, round)
             return params
         self.state.memory = found.memory
         return trained
+
+    def _number_steps(self, steps: range, round: int) -> int:
+        """Return a number that no other training of this node has, for the random numbers of transforms."""
+        return steps.start
 
     def _discard_round(self, error: NotFinite, round: int) -> None:
         if self.left_out == round - 1:
