@@ -95,7 +95,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     async def teardown(self) -> None:
         is_unasked = self.mode == "passive" and self._has_answered is None and type(self.state) is ExchangeState
         if is_unasked and self.state.added and not self.state.merged:
-            self.logger.warning("no neighbour has asked it for an exchange. Connect it to an active node.")
+            self.logger.warning("has averaged with no neighbour. A passive node must be asked by an active one.")
 
     @rc.service
     async def start(self, params: Tensors) -> None:

@@ -181,6 +181,10 @@ class AllReduceWorker(RejoiningReplica):
             return  # an earlier call, which had to wait, has made this step
         if self._partners is not None and (round > self.state.round or not self._partners):
             raise rc.Refused(f"it is not ready for step {round}")
+        for source in self.peer_replicas.others if round and not self.state.round else ():  # added at a resume
+            if await self.download_model(source) is not None and self.state.downloaded_round:
+                self.state.round = self.state.downloaded_round
+                break
         if self._before_step[0] == round:  # only now is it certain that the aborted attempt has not counted
             restore_states(self, self._before_step[1])
         self._before_step, stepped = (round, copy_states(self, "transform_state", "objective_state")), None
@@ -273,7 +277,7 @@ class StepCoordinator(Tolerant):
     async def run(self) -> None:
         formation = self._formation
         formation.members = self.workers
-        if formation.may_change or await self._has_new_workers():  # after a restart too, their rounds may differ
+        if formation.may_change:  # after a restart, the workers may be in other rounds than this role
             await self._reform()
         while self.state.round < await self.count_rounds():
             await self.safe_point()
@@ -317,10 +321,6 @@ class StepCoordinator(Tolerant):
         else:
             self.state.round += 1
             formation.failed_attempts = 0
-
-    async def _has_new_workers(self) -> bool:
-        """Return whether the run has resumed with workers that its checkpoint lacks."""
-        return self.state.round > 0 and any(not each.round for each in (await self._ask_progress()).values())
 
     async def _ask_progress(self) -> rc.Replies[StepProgress]:
         members = self._formation.members.within(quorum=0, deadline_s=self.deadline_s)

@@ -113,6 +113,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
     models = rc.Inbox(SharedModel, key=lambda shared: shared.round)
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client", "on_server", "on_result")
     state = rc.State(DPSGDState)
+    _awaited: tuple[rc.RoleId, ...] = ()
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         mine = await self.share(params, round)
@@ -146,6 +147,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
         """Return the models of a round; at the deadline, those that have arrived."""
         sources = await self.sources_in(round)
+        self._awaited = sources.ids
         return await self.collect_messages(self.models, round, sources, poll=partial(self.there, round))
 
     async def combine_models(self, mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
@@ -182,7 +184,8 @@ class DPSGDNode(SharingPeer, GraphPeer):
             why = f"{type(rule).__name__} needs the models of {needed} neighbours, and it has {len(models)}"
             self._report_unmixed(round, "rule", f"{why}; give it more neighbours")
             return await self._merge_received(own, {}, lambda _: own, self.state.round)
-        rule = choose_rule(self, rule, 1 + len(models), 1 + self._count_sources(round))
+        expected = max(len(models), len(self._awaited)) + self._count_absent(round, {*self._awaited, *models})
+        rule = choose_rule(self, rule, 1 + len(models), 1 + expected)
 
         def merge(found: Mapping[rc.RoleId, Tensors]) -> Tensors:
             updates = [Update(own.replace(model), 1, None) for model in (own, *found.values())]

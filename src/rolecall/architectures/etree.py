@@ -212,7 +212,6 @@ def _assemble(build: Build) -> rc.App:
         roles.setdefault(node, {})[f"cluster{layer}"] = _make_cluster(build, layer, lowest)
         everybody = organized and layer == 1
         relationships[f"{node}/cluster{layer}"] = {"children": "node*/leaf" if everybody else children}
-    require_group_for_rule(build, count // (*clusters, 1)[0], "cluster")
     if organized:
         roles["node1"]["organizer"] = rc.RoleSpec(Organizer)
         relationships["node1/organizer"] = {"trainers": "node*/leaf"}
@@ -232,6 +231,7 @@ def _assemble(build: Build) -> rc.App:
     app = finish(build, app, coordinator="node1/coordinator", trainer="node*/leaf", aggregator="node*/cluster*")
     if relocate:
         _require_plain_clusters(build, app.roles["node1"]["cluster1"])
+    require_group_for_rule(build, count // (*clusters, 1)[0], "cluster")
     extended = {"leaf": CompressingClient, "cluster": CompressingRelay}
     return with_codecs(app, build["upload"], build["download"], extensions=extended)
 

@@ -83,7 +83,7 @@ class ClusterCoordinator(PersonalCoordinator):
                 await self.aggregator.begin_round(round, f"cluster{index}")
                 if self.least_updates > 1:  # a robust rule keeps its tolerance when clients fail
                     missing = self._count_missing(sent, index) if len(updates) >= self.least_updates else 0
-                    await self.aggregator.expect_updates(len(updates) + missing, may_shrink=True)
+                    await self.aggregator._expect_exactly(len(updates) + missing)  # pyright: ignore[reportPrivateUsage]
                 mean = await self.aggregator.aggregate(updates, params)
                 models[index] = await merging(self, params, _move, mean, params, models[index])
             elif updates:

@@ -30,7 +30,8 @@ class StaleSynchronousServer(BarrierServer, takes="rounds staleness lr quorum de
         await super()._prepare()
         clocks, excluded = self.progress.clocks, self.progress.excluded
         active = [clock for who, clock in clocks.items() if who in self.trainers and who not in excluded]
-        if active and max(active) - min(active) > self.staleness + 1 and not self._selects_for_steps():
+        widest = self.staleness + 1 if self.staleness else 0  # between two rounds
+        if active and max(active) - min(active) > widest and not self._selects_for_steps():
             clocks |= dict.fromkeys(clocks, max(active))  # saved with a looser bound; else the slowest would run alone
 
     def _has_barrier(self) -> bool:

@@ -302,5 +302,5 @@ def test_by_loss_does_not_keep_selecting_a_client_that_fails(how) -> None:
     app = added(app, "server", selector=rc.RoleSpec(LossSelector, options={"fraction": 0.5}))
     history = rc.run_sync(app, engine="sim")
     failures = [count for _, count in history.curve("failures")]
-    assert 2 <= sum(failures) <= 6  # it is tried again, about as often as the others
+    assert 2 <= sum(failures) <= 6  # it is tried again, but no more often than the others
     assert {name for names in trained_in(history).values() for name in names} >= {"client1", "client3", "client4"}

@@ -40,6 +40,13 @@ def list_rounds(history, role):
     return [each.values["round"] for each in history.metrics if each.role == role and "trained" in each.values]
 
 
+class FailingOnce(fedavg.Trainer):
+    async def fitted(self, params, step, seed):
+        if (self.id.home, self.round) == ("client6", 40):
+            raise OSError("the disk has failed")
+        return await super().fitted(params, step, seed)
+
+
 class Failing(Transform):
     rounds: tuple = ()
     spared: tuple = ()
@@ -73,6 +80,11 @@ def test_loss_selector_hears_a_client_that_arrives_during_the_run(how):
     assert list_rounds(rc.simulate(main, threads="inline"), "client6/trainer")[-5:] == [26, 27, 28, 29, 30]
 
 
+def test_loss_selector_retries_a_client_after_the_losses_have_levelled_off():
+    app = build(fedavg, rounds=60, fraction=1 / 3, selector=LossSelector, trainer=FailingOnce)
+    assert list_rounds(rc.run_sync(app, engine="sim"), "client6/trainer")[-15:] == list(range(46, 61))
+
+
 @pytest.mark.parametrize(
     ("answer", "text"),
     [(["client1/trainer", "client2"], "'client2', which is not a client"), (["client1/trainer"] * 2, "a client twice")],
@@ -87,9 +99,10 @@ def test_answer_of_a_selector_that_cannot_be_followed_is_reported(answer, text, 
     assert caplog.text.count(text) == 1
 
 
-def test_ps_is_synchronous_after_a_resume_without_sampling(tmp_path):
-    before = rc.run_sync(build(ps, rounds=30, fraction=0.5, lr=0.001), engine="sim", checkpoints=tmp_path).final
-    after = rc.run_sync(build(ps, rounds=33), engine="sim", checkpoints=tmp_path, resume="last").final
+@pytest.mark.parametrize("saved", [1, 30])
+def test_ps_is_synchronous_after_a_resume_without_sampling(saved, tmp_path):
+    before = rc.run_sync(build(ps, rounds=saved, fraction=0.5, lr=0.001), engine="sim", checkpoints=tmp_path).final
+    after = rc.run_sync(build(ps, rounds=saved + 3), engine="sim", checkpoints=tmp_path, resume="last").final
     net = make_net()
     net.load_state_dict(before.torch())
     optimizer = torch.optim.SGD(net.parameters(), 0.05)

@@ -1,14 +1,14 @@
-"""Robust rules and weights where clients form cells or clusters."""
+"""Robust rules where clients form cells or clusters."""
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import etree, fedavg, hfl, ifca
+from rolecall.architectures import dpsgd, etree, fedavg, hfl, ifca
+from rolecall.architectures.base import Learner
 from rolecall.errors import ConfigError
-from rolecall.learn import ArrayDataset, LogisticRegression, Median, Transform, TrimmedMean
+from rolecall.learn import LogisticRegression, Median, Transform, TrimmedMean
 
 
 class Fixed(Transform):
@@ -80,21 +80,6 @@ def test_group_that_is_too_small_for_the_rule_is_refused(builder, options):
         builder.app(LogisticRegression, "digits", rule=Median(), **options)
 
 
-def test_cluster_is_weighted_by_the_samples_of_all_its_steps():
-    sizes, steps = [1000, 10, 100, 100], []
-
-    def value(number, round):
-        steps.extend([sizes[number - 1]] * (number <= 2))
-        return 0.5 * (number <= 2)  # so the first cluster moves by 1 in a round, and the result is its weight
-
-    data = [ArrayDataset(np.zeros((size, 64), "f"), np.zeros(size, int), 10) for size in sizes]
-    options = {"test": data[1], "fraction": 0.5, "steps": (2,), "rounds": 8, "seed": 1}
-    rc.run_sync(etree.app(LogisticRegression, data, transforms=[fixed := Fixed(value)], **options), engine="sim")
-    totals = np.reshape(steps, (8, 2)).sum(axis=1)
-    assert 1010 in totals
-    assert fixed.results == pytest.approx(totals / (totals + 200))
-
-
 def test_resuming_with_fewer_clusters_names_the_discarded_model(tmp_path, caplog):
     def train(**options):
         app = ifca.app(LogisticRegression, "digits", clients=6, partition="shards(2)", seed=1, **options)
@@ -103,3 +88,29 @@ def test_resuming_with_fewer_clusters_names_the_discarded_model(tmp_path, caplog
     train(clusters=3, rounds=1)
     assert train(clusters=2, rounds=2, fraction=0.2).status == "ok"
     assert "clusters=2 discards the saved models of 2 clients" in caplog.text
+
+
+class NearestOnly(dpsgd.DPSGDNode):
+    async def neighbours_in(self, round):
+        group, own = await super().neighbours_in(round), int(self.id.home[4:])
+        return group.only(who for who in group if (int(who.home[4:]) - own) % 10 in (1, 2, 8, 9))
+
+
+class FirstFive(etree.Cluster):
+    async def gathered(self, params, round):
+        some = self.own.only(self.own.ids[:5])
+        return await self.usable(self.call_round(some, Learner.train, params, round), params, round)
+
+
+@pytest.mark.parametrize(
+    ("builder", "options"),
+    [(dpsgd, {"topology": "complete", "trainer": NearestOnly}), (etree, {"clusters": (1,), "aggregator": FirstFive})],
+)
+def test_members_that_a_subclass_does_not_call_have_not_failed(builder, options):
+    def run(share):
+        app = builder.app(
+            LogisticRegression, "digits", clients=10, rounds=2, rule=TrimmedMean(share), seed=1, **options
+        )
+        return rc.run_sync(app, engine="sim").final
+
+    assert run(0.2) == run(0.1) != run(0.4)  # of five, the first two trim one at each end

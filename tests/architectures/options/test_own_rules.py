@@ -57,6 +57,11 @@ def test_each_role_has_a_rule_of_its_own(builder, options, holders):
     assert sorted(seen) == sorted([1, 2, 3] * holders)
 
 
+def test_owner_of_a_bound_method_is_not_copied():
+    run(dpsgd, rule=(owner := Counting(print)).__call__)
+    assert owner.calls == 12
+
+
 def test_single_server_uses_the_given_rule_itself():
     run(fedavg, rule=(rule := Counting(print)))
     assert rule.calls == 3

@@ -65,7 +65,7 @@ def test_keyword_takes_each_word_for_none(builder, name, word):
     assert run(builder, **{name: word}) == run(builder)
 
 
-@pytest.mark.parametrize("text", ["false", "secag"])
-def test_unknown_protection_names_what_is_allowed(text):
-    with pytest.raises(ConfigError, match=r"'secagg'; None or 'none' turns it off"):
+@pytest.mark.parametrize(("text", "guess"), [("false", ""), ("secag", "Did you mean 'secagg'")])
+def test_unknown_protection_names_what_is_allowed(text, guess):
+    with pytest.raises(ConfigError, match=rf"{guess}.*'secagg'; None or 'none' turns it off"):
         run(fedavg, secure=text)

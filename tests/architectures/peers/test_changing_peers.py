@@ -6,6 +6,7 @@ from collections import Counter
 
 import anyio
 import pytest
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import adpsgd, allreduce, dpsgd, edgegossip, epidemic, gossip, gossip_pga, wagma
@@ -43,6 +44,21 @@ def test_added_peers_begin_with_the_model_of_the_others(builder, options, tmp_pa
     radius = max(each.distance(mean) for each in before)
     assert max(each.distance(mean) for each in after.models.values()) <= radius + 1e-5
     assert rc.Tensors.mean(list(after.models.values())).norm() > 0.97 * mean.norm()
+
+
+@pytest.mark.parametrize(("builder", "options"), [(adpsgd, {"topology": "complete"}), (wagma, {})])
+def test_peer_that_joins_in_the_first_round_starts_at_once(builder, options):
+    app = build(builder, clients=4, rounds=5, **options)
+    (spec,) = app.nodes.values()
+    app = structs.replace(app, nodes={"node[1-3]": spec, "node4": structs.replace(spec, join="later")})
+
+    async def main():
+        async with rc.simulation(app) as sim:
+            await sim.join("node4")
+            await sim.finished()
+            return sim.time_s
+
+    assert rc.simulate(main, threads="inline") < 2
 
 
 def test_resumed_run_chooses_a_knn_graph_for_another_k(tmp_path):
@@ -117,6 +133,6 @@ def test_transform_draws_other_numbers_in_each_round_of_edgegossip():
 def test_passive_node_that_nobody_asks_is_reported(caplog):
     history = rc.run_sync(build(adpsgd, clients=16, rounds=15, bipartite=True, seed=3, devices=None), engine="sim")
     assert history.states["node10/aggregator"].merged == 0
-    assert [each.name for each in caplog.records if "no neighbour has asked" in each.message] == [
+    assert [each.name for each in caplog.records if "has averaged with no neighbour" in each.message] == [
         "rolecall.role.node10/aggregator"
     ]

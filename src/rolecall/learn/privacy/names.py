@@ -6,7 +6,7 @@ import dataclasses
 from typing import Any, Final
 
 from rolecall.core.call_text import means_none
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, nearest
 from rolecall.learn.codecs.text import Makers, build, imported_names
 from rolecall.learn.privacy.mechanisms import CentralDP, LocalDP
 from rolecall.learn.privacy.secure_sum import SecureSum
@@ -44,8 +44,10 @@ def to_text(settings: SecureSum | CentralDP | LocalDP | None) -> Any:
 def _make(given: object, option: str, makers: Makers, example: str) -> Any:
     if means_none(given):
         return None
-    if isinstance(given, str) and given.partition("(")[0].strip() in makers and not imported_names(given):
+    name = given.partition("(")[0].strip() if isinstance(given, str) else ""
+    if isinstance(given, str) and name in makers and not imported_names(given):
         return build(given, option, makers, {})
     if not any(isinstance(class_, type) and isinstance(given, class_) for class_ in makers.values()):
-        raise ConfigError(option, f"found {repr(given)[:100]}", hint=f"Give {example}; None or 'none' turns it off")
+        hint = f"{nearest(name.lower(), makers)} Give {example}; None or 'none' turns it off".strip()
+        raise ConfigError(option, f"found {repr(given)[:100]}", hint=hint)
     return given

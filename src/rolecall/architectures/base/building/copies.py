@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+from functools import partial
 from typing import Any
 
 from msgspec import UNSET, structs
@@ -17,8 +18,10 @@ from rolecall.learn.pytorch.notices import warn_once
 def with_own_copies(element: rc.ElementSpec) -> rc.ElementSpec:
     """Return an element of which each role gets a copy, as it does in a process of its own."""
     part = element.value
-    is_stateless = part is UNSET or inspect.isfunction(part) or is_packaged(part)
-    return element if is_stateless or element.initialize else structs.replace(element, initialize=copy_part)
+    is_function = inspect.isroutine(part) or isinstance(part, partial)  # whose owner or arguments may hold all the data
+    if part is UNSET or is_function or is_packaged(part) or element.initialize:
+        return element
+    return structs.replace(element, initialize=copy_part)
 
 
 def copy_part(part: Any) -> Any:

@@ -27,7 +27,7 @@ from rolecall.learn.stopping import StoppingState
 
 MAJORITY_POLL_S: Final = 0.05
 GREETING_WAIT_S: Final = 5.0
-"""How long a peer that joins late waits for a greeting; none comes from peers that have not begun either."""
+"""How long a peer that joins late waits for the answers to its greeting."""
 
 
 class CommonModel(msgspec.Struct, frozen=True):
@@ -83,7 +83,6 @@ class RejoiningReplica(Replica):
     shares_optimizer: ClassVar[bool] = False
     """Whether all replicas take identical steps, so that the optimizer state is downloaded with the model."""
     _changed: anyio.Event | None = None
-    _has_waited = False
 
     # ------------------------------------------------------------------------------------------- the one that is behind
 
@@ -93,10 +92,11 @@ class RejoiningReplica(Replica):
         A replica that is cut off from most of its peers first waits while its node tries to reconnect.
         """
         absences = self._absences
-        if not self.model_round and not self._has_waited and is_newcomer(self) and self.peer_replicas.others:
-            self._has_waited = True
-            with anyio.move_on_after(GREETING_WAIT_S):  # else its untrained model would be averaged with theirs
-                await self.wait_until(lambda: bool(self.state.rejoined))
+        if not self.model_round and is_newcomer(self):  # their greetings would come after it has sent its initial model
+            others = self.peer_replicas.others.within(quorum=0, deadline_s=GREETING_WAIT_S, late="ignore")
+            call = others.call_each(lambda who: RejoiningReplica.answer_greeting.bind(self._make_greeting(who)))
+            for who, greeting in (await call).items():
+                self._note_greeting(who, greeting)
         if absences.missing and not await self._can_follow_group():
             await wait_for_majority(self, self._find_unreachable, self._count_reachable)
         self.state.is_cut_off = bool(absences.missing) and self._count_reachable() < len(absences.missing)
@@ -260,7 +260,6 @@ class RejoiningReplica(Replica):
         if who not in self._absences.outlasted and greeting.finished >= max(1, self.state.round):
             self._absences.ahead[who] = greeting.finished
         self.resume_exchange(who, greeting.earliest)
-        self.wake_waiters()
 
     @property
     def _next_round(self) -> int:

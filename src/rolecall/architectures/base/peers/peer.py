@@ -85,12 +85,14 @@ class GraphPeer(Peer):
                 state.overlay = None  # the run has resumed with another k, or with more nodes
             state.overlay_k = graph.k
 
-    def _count_sources(self, round: int) -> int:
-        """Return how many neighbours would send to this peer in a round if none were lost."""
-        graph, overlay = self.changing_graph, self.state.overlay
+    def _count_absent(self, round: int, counted: set[rc.RoleId]) -> int:
+        """Return how many of a round's senders, besides those `counted`, are lost or catching up."""
+        graph, overlay, present = self.changing_graph, self.state.overlay, self.neighbours
         if isinstance(graph, ChangingGraph):
-            return len(graph.senders_to(self, round))
-        return len(overlay[self.id] if graph and overlay else {*self.neighbours, *self._absences.missing} - {self.id})
+            senders = graph.senders_to(self, round)
+        else:
+            senders = set(overlay[self.id]) if graph and overlay else {*present, *self._absences.missing} - {self.id}
+        return sum(who not in present or self.is_out_of_step(who, round) for who in senders - counted)
 
     async def neighbours_in(self, round: int) -> rc.Group[GraphPeer]:
         """Return the live neighbours to send to in a round (counted from 0)."""

@@ -74,12 +74,7 @@ class _Combiner(rc.Role):
 
 
 def _count_expected(role: UpdateAggregator | GradientStepper) -> int:
-    """Return the updates of a step without failures. A head forgets the children that it has only adopted."""
-    if not isinstance(role, TreeHead):
-        return role.state.expected
-    own, called = role.count_sampled()
-    role.state.expected = max(role.state.expected, own)
-    return max(role.state.expected, called)
+    return role._expect_children(role.state) if isinstance(role, TreeHead) else role.state.expected  # pyright: ignore[reportPrivateUsage]
 
 
 class UpdateAggregator(_Combiner):
@@ -133,9 +128,13 @@ class CollectiveAggregator(UpdateAggregator):
         return await self.merged(updates, params)
 
     @rc.service
-    async def expect_updates(self, count: int, may_shrink: bool = False) -> None:
+    async def expect_updates(self, count: int) -> None:
         """Set the number of updates in a round without failures, which decides how many a robust rule tolerates."""
-        self.state.expected = count if may_shrink else max(self.state.expected, count)
+        self.state.expected = max(self.state.expected, count)
+
+    @rc.service
+    async def _expect_exactly(self, count: int) -> None:
+        self.state.expected = count
 
     @rc.service
     async def streamed_weighting(self) -> Weighting | None:
@@ -162,7 +161,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
     @rc.task
     async def train(self, params: Tensors, round: int) -> learn.Update:
         """Run `steps` rounds on the children, each starting from the mean of the previous one."""
-        samples, means = list[int](), dict[str, float]()
+        samples, means = 0, dict[str, float]()
         with self.busy():
             for step in range(self.steps):
                 self._round = child_round = (round - 1) * self.steps + step + 1
@@ -172,9 +171,8 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
                     params = await self.merged(updates, params)
                     self._require_server_transforms()
                     require_transformed(self, "on_result", reset=True)
-                    samples.append(sum(each.samples for each in updates.values()))
-                    means = mean_metrics(updates.values())
-        return learn.Update(params, sum(samples) // max(1, len(samples)), means.pop("loss", None), means)
+                    samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())
+        return learn.Update(params, samples, means.pop("loss", None), means)
 
     async def _collect_updates(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:
         """Return the updates of the children, or their running mean alone where nothing needs them all."""

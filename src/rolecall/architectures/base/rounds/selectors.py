@@ -67,8 +67,8 @@ class LossSelector(_ShareSelector):
     """Selects the fraction of the clients with the highest latest training loss.
 
     Clients that have not trained yet come first. This is Power-of-Choice with previously reported losses (Cho et al.
-    2020). The losses come from the topic `trained` of the relationship `trainers`. A selected client that reports no
-    finite loss gets the lowest one, so it is tried again once the losses of others have fallen below that.
+    2020). The losses come from the topic `trained` of the relationship `trainers`. Selected clients that report no
+    finite loss are tried again about every fourth round, in at most a quarter of the places.
     """
 
     trainers: rc.Group[Worker] = rc.many()
@@ -96,9 +96,11 @@ class LossSelector(_ShareSelector):
                 hint = "Make the trainer report a loss, or use another selector"
                 raise rc.errors.ConfigError(f"{self.id}: LossSelector", f"{source} reports no loss", hint=hint)
             losses[source] = loss
-        lowest = min(filter(math.isfinite, losses.values()), default=-math.inf)
-        losses = {source: loss if math.isfinite(loss) else lowest for source, loss in losses.items()}
-        chosen = self._choose_lowest(clients, lambda client: -losses.get(client, math.inf))
+        failed = [who for who in clients if not math.isfinite(losses.get(who, 0))]
+        most = min(len(failed), self.count(clients))
+        retried = draw_members(self.rng("retry", round), failed, most * round // 4 - most * (round - 1) // 4)
+        ranks = losses | dict.fromkeys(failed, -math.inf) | dict.fromkeys(retried, math.inf)
+        chosen = self._choose_lowest(clients, lambda client: -ranks.get(client, math.inf))
         self._losses = losses | dict.fromkeys(chosen, -math.inf)  # until they report
         return chosen
 

@@ -83,9 +83,12 @@ class TreeHead(_TreeParent):
             return children
         return children.only(draw_members(self.rng("select", step), children.ids, count))
 
-    def count_sampled(self) -> tuple[int, int]:
-        """Return how many of its own children train in a step, and how many the last step has called in all."""
-        return count_share(self._given_fraction, len(self.describe_head().children)), self._last_called
+    def _expect_children(self, state: Any) -> int:
+        """Return the updates of a step without failures; `state.expected` keeps that of the head's own children."""
+        expected: int = max(state.expected, self._last_called)
+        if self._assigned is None:
+            state.expected = expected
+        return expected
 
     def _list_assigned(self) -> list[rc.RoleId]:
         return [child for child in self._assigned or () if not is_lost(self, child)]
