@@ -18,9 +18,9 @@ from tests.architectures.small import MODEL, SEED, shares
 ROUNDS = 4
 ASYNCHRONOUS = {
     "ps", "asp", "ssp", "ebsp", "pdp", "apdp", "fedasync", "fedbuff", "fedat", "hermes", "gossip", "adpsgd",
-    "edgegossip", "epidemic-timeout",
+    "edgegossip", "epidemic-timeout", "dedloc",
 }  # fmt: skip
-"""Their results depend on the work that is in flight, which a resumed run begins again."""
+"""Their results depend on timing, or on the work that is in flight, which a resumed run begins again."""
 SAMPLE = {"scaffold", "fedbuff", "dpsgd", "selsync"}
 
 
