@@ -128,6 +128,7 @@ def test_a_single_tester_is_not_unmasked(caplog):
     history = rc.run_sync(fedavg.app(make_model(), parts, rounds=1, secure="secagg"))
     assert history.last("pooled_f1") is None is history.last("client_f1")
     assert "round 1 has no scores on held-out data" in caplog.text
+    assert "no client has held-out samples" not in caplog.text
 
 
 def test_local_noise_without_masks_sends_no_states(caplog):

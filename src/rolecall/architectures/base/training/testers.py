@@ -145,7 +145,7 @@ class ClientTester(PeriodicTests):
         testers = await self.select_testers()
         if self.testers and not testers:
             return
-        if getattr(self, "masks_scores", False):  # see `SecureSummation`
+        if is_masked := getattr(self, "masks_scores", False):  # see `SecureSummation`
             scores, failures = await cast(Any, self).sum_scores_securely(
                 testers.ids, round, params, self._get_limits(testers)
             )
@@ -155,7 +155,7 @@ class ClientTester(PeriodicTests):
             self.log_means(round, "client", scores, **await self._pool(scores, round), test_failures=failures)
         elif failures:
             self.log(round=round, test_failures=failures)
-        elif testers and not isinstance(self, Tester):
+        elif testers and not is_masked and not isinstance(self, Tester):  # a secure sum gives its own reason
             warn_once(self, "untested", "round %d is not tested: no client has held-out samples. Give test=.", round)
 
     async def _pool(self, scores: list[Score], round: int) -> dict[str, float]:
