@@ -94,11 +94,11 @@ def _list_places(given: Given) -> list[_Place]:
 
 def _describe_loss(given: Given, place: _Place, is_unused: bool) -> str | None:
     """Return the warning for a setting of one contender, or None if it applies or is replaced on purpose."""
-    winner = _find_winner(given, place.key)
-    kept, lost = ([_list_items(place.key, value) for value in given[at.source][at.key]] for at in (winner, place))
-    still_runs = len(lost) <= len(kept) and all(any(each <= other for other in kept) for each in lost)
-    if winner == place or still_runs:
+    if (winner := _find_winner(given, place.key)) == place:
         return None
+    kept, lost = ([_list_items(place.key, value) for value in given[at.source][at.key]] for at in (winner, place))
+    if len(lost) <= len(kept) and all(any(each <= other for other in kept) for each in lost):
+        return None  # each value runs nevertheless
     text = f"{winner} replaces {place}{', which no run uses' if is_unused else ''}"
     if place.key in _LIST_READERS and any(kept):
         return f"{text}. Lists are not merged: to apply both, give them in one list"
