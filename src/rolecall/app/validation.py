@@ -20,7 +20,7 @@ from rolecall.core.declarations import Declarations, declarations
 from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import select
 from rolecall.core.relationships import RelationshipDeclaration
-from rolecall.core.role import Role
+from rolecall.core.role import Extension, Role
 from rolecall.runtime.messaging.directory import NATIVE
 
 
@@ -115,7 +115,10 @@ class _Relations:
         for other, member in members.classes.items():
             if not wanted.optional and not _is_a(other, wanted.role_class):
                 text = f"{type_name(other)} ({member}) is not a {type_name(wanted.role_class)}, which {role} declares"
-                yield Problem(path, text)
+                way = (
+                    "add it to the role's `extensions`" if _is_a(wanted.role_class, Extension) else "name another role"
+                )
+                yield Problem(path, text, f"Derive the class of {member} from it, or {way}")
                 return
 
     def members_of(self, target: Members) -> _Members:

@@ -96,6 +96,12 @@ def test_the_fastest_are_those_whose_probe_was_quickest() -> None:
     assert trained_in(history) == {round: ["client2", "client4"] for round in (1, 2, 3)}
 
 
+def test_error_says_how_to_add_the_prober() -> None:
+    app = added(federation(), "server", selector=rc.RoleSpec(FastestSelector))
+    with pytest.raises(rc.errors.ConfigError, match=r"not a TrainingTimeProber.*add it to the role's `extensions`"):
+        rc.run_sync(app)
+
+
 def test_a_probe_measures_an_epoch_and_leaves_the_result_alone() -> None:
     app = changed(federation(rounds=1), "client", "trainer", extensions=[TrainingTimeProber])
     app = added(app, "server", selector=rc.RoleSpec(FastestSelector))
