@@ -115,9 +115,8 @@ class _Relations:
         for other, member in members.classes.items():
             if not wanted.optional and not _is_a(other, wanted.role_class):
                 text = f"{type_name(other)} ({member}) is not a {type_name(wanted.role_class)}, which {role} declares"
-                way = (
-                    "add it to the role's `extensions`" if _is_a(wanted.role_class, Extension) else "name another role"
-                )
+                is_extension = issubclass(wanted.role_class, Extension)
+                way = "add it to the role's `extensions`" if is_extension else "name another role"
                 yield Problem(path, text, f"Derive the class of {member} from it, or {way}")
                 return
 

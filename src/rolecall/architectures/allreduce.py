@@ -34,7 +34,7 @@ from rolecall.architectures.base.families.peers import finish_peers
 from rolecall.architectures.base.host import may_return, merging, tolerates_losses
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica, wait_for_majority
 from rolecall.architectures.base.peers.matchmaking import PATIENCE, choose_cut_off
-from rolecall.architectures.base.tolerance import Tolerant, overrides
+from rolecall.architectures.base.tolerance import Tolerant, overrides, without_waiting
 from rolecall.architectures.base.training.local import copy_states, restore_states
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.core.errors import summary_of
@@ -300,18 +300,24 @@ class StepCoordinator(Tolerant):
 
     @workers.on_late_join
     async def note_new_worker(self, who: rc.RoleId) -> None:
-        self._formation.lost.discard(who)
-        self._formation.excluded_until.pop(who, None)
-        self._formation.has_changed = True
+        formation = self._formation
+        formation.lost.discard(who)
+        formation.excluded_until.pop(who, None)
+        formation.has_changed = True
+        if not (formation.may_change or formation.is_settled):  # a first sum may be waiting for the newcomer
+            formation.is_aborted = True
+            await without_waiting(formation.members).call(AllReduceWorker.abort_step)
 
     async def _try_step(self) -> None:
         formation = self._formation
         # Where the run continues, a worker that has made the step must not be cancelled in its test.
-        late: Late = "ignore" if formation.may_change else "cancel"
+        late: Late = "ignore" if formation.may_change or not formation.is_settled else "cancel"
         members = formation.members.within(quorum=1.0, deadline_s=self.deadline_s, late=late)
         try:
             await members.call(AllReduceWorker.step, self.state.round)
         except rc.errors.QuorumMissed as missed:
+            if formation.is_aborted:
+                return
             if not formation.may_change:
                 progress = await self._ask_progress()
                 formation.may_change = bool(progress) and all(one.tolerates_losses for one in progress.values())
@@ -320,7 +326,7 @@ class StepCoordinator(Tolerant):
             await self._recover(missed)
         else:
             self.state.round += 1
-            formation.failed_attempts = 0
+            formation.failed_attempts, formation.is_settled = 0, True
 
     async def _ask_progress(self) -> rc.Replies[StepProgress]:
         members = self._formation.members.within(quorum=0, deadline_s=self.deadline_s)
@@ -383,7 +389,7 @@ class StepCoordinator(Tolerant):
             await wait_for_majority(
                 self, lambda: [who for who in formation.lost if may_return(self, who)], lambda: len(self.workers)
             )
-            formation.has_changed = False
+            formation.has_changed, formation.is_aborted, formation.is_settled = False, False, True
             formation.readmit(self.state.round)
             progress = await self._abort_steps()
             formation.number = 1 + max(formation.number, *(one.formation for one in progress.values()))
@@ -405,7 +411,7 @@ class StepCoordinator(Tolerant):
         )
 
     async def _abort_steps(self) -> rc.Replies[StepProgress]:
-        workers = self.workers
+        workers = self.workers if self._formation.may_change else self._formation.members
         admitted = workers.only(who for who in workers if who not in self._formation.excluded_until) or workers
         progress = await admitted.within(quorum=1, deadline_s=self.deadline_s).call(AllReduceWorker.abort_step)
         if self.deadline_s is not None and len(progress.failures) > len(progress):  # this node may be the one cut off
@@ -423,13 +429,16 @@ class _Formation:
     may_change: bool
     number: int = 0
     has_changed: bool = False
+    is_settled: bool = False  # whether all aggregators know the members: after a step, or once they are told
+    is_aborted: bool = False
     failed_attempts: int = 0
     lost: set[rc.RoleId] = field(default_factory=set[rc.RoleId])
     excluded_until: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
     exclusions: Counter[rc.RoleId] = field(default_factory=Counter[rc.RoleId])
 
     def is_outdated(self, round: int) -> bool:
-        return self.may_change and (self.has_changed or any(until <= round for until in self.excluded_until.values()))
+        is_due = any(until <= round for until in self.excluded_until.values())
+        return self.is_aborted or (self.may_change and (self.has_changed or is_due))
 
     def readmit(self, round: int) -> None:
         self.excluded_until = {who: until for who, until in self.excluded_until.items() if until > round}

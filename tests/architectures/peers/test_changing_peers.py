@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 
 import anyio
 import pytest
@@ -59,6 +60,24 @@ def test_peer_that_joins_in_the_first_round_starts_at_once(builder, options):
             return sim.time_s
 
     assert rc.simulate(main, threads="inline") < 2
+
+
+@pytest.mark.parametrize("kind", ["ring", "tree"])
+@pytest.mark.parametrize("delay_s", [0, 0.002, 0.01, 0.05])
+def test_worker_that_joins_near_the_first_step_of_allreduce_does_not_block_it(kind, delay_s):
+    app = build(allreduce, clients=4, rounds=5, kind=kind)
+    (spec,) = app.nodes.values()
+    app = structs.replace(app, nodes={"node[1-3]": spec, "node4": structs.replace(spec, join="later")})
+
+    async def main(joins):
+        async with rc.simulation(app) as sim:
+            if joins:
+                await anyio.sleep(delay_s)
+                await sim.join("node4")
+            return (await sim.finished()).models["node1/worker"]
+
+    without, found = (rc.simulate(partial(main, joins), threads="inline") for joins in (False, True))
+    assert found.distance(without) == 0
 
 
 def test_resumed_run_chooses_a_knn_graph_for_another_k(tmp_path):
