@@ -69,6 +69,11 @@ class ElasticServer(GradientServer, takes="rounds lookahead lr quorum deadline_s
         super().__post_init__()
         self._started_s: dict[rc.RoleId, float] = {}
 
+    async def _prepare(self) -> None:
+        await super()._prepare()
+        for worker, stop in self.plan.stops.items():  # the run may have resumed with a lower `lookahead`
+            self.plan.stops[worker] = min(stop, self.progress.clocks.get(worker, 0) + self.lookahead)
+
     def may_start(self, worker: rc.RoleId, clocks: Clocks) -> bool:
         return clocks[worker] < self.plan.stops.get(worker, 0)
 

@@ -55,6 +55,7 @@ class TierState(msgspec.Struct):
 @dataclass
 class _TierRound:
     waiting: set[rc.RoleId]
+    expected: int
     mean: RunningMean = field(default_factory=RunningMean)
     updates: dict[rc.RoleId, Update] = field(default_factory=dict[rc.RoleId, Update])  # only a rule needs their models
 
@@ -83,8 +84,9 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         self._timed_since_s: dict[rc.RoleId, float] = {}
         self._open: dict[int, _TierRound] = {}
         timed, saved = len(self.tiering.latencies_s), self.tiering.requested or len(self.tiering.tiers)
-        if min(saved, timed) != min(self.tiers, timed):
-            self.tiering = TierState()  # the run has resumed with another number of tiers
+        fit_rule = all(self._fits_rule(len(tier.members)) for tier in self.tiering.tiers)
+        if min(saved, timed) != min(self.tiers, timed) or not fit_rule:
+            self.tiering = TierState()  # the run has resumed with other settings
         self.tiering.requested = self.tiers
         await super().run()
         self._warn_of_silent_tiers()
@@ -101,7 +103,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
             if number not in self._open and (active := [client for client in tier.members if client in self.clocks]):
                 rng = self.rng(f"tier {number + 1}", tier.updates)
                 selected = draw_members(rng, active, count_share(self.fraction, len(active)))
-                self._open[number] = _TierRound(set(selected))
+                self._open[number] = _TierRound(set(selected), count_share(self.fraction, len(tier.members)))
                 yield from selected
 
     def assign(self, worker: rc.RoleId) -> Job:
@@ -136,7 +138,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         tier, updates = self.tiering.tiers[number], [ended.updates[who] for who in sorted(ended.updates)]
         if self.update_rule is None:
             tier.model = await merging(self, self.params, ended.mean.result)
-        elif model := await self._apply_rule(self.update_rule, updates, count_share(self.fraction, len(tier.members))):
+        elif model := await self._apply_rule(self.update_rule, updates, ended.expected):
             tier.model = model
         else:
             return
@@ -164,12 +166,15 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
             text = "%s finished no round, so the model is still mostly or wholly the initial one. %s."
             self.logger.warning(text, ", ".join(silent), "Give more rounds or fewer tiers, or a deadline_s")
 
+    def _fits_rule(self, members: int) -> bool:
+        rule = self.update_rule
+        return rule is None or count_share(self.fraction, members) >= count_needed_updates(rule)
+
     def _form_tiers(self) -> None:
         latencies_s = self.tiering.latencies_s
         ranked = sorted(latencies_s, key=lambda client: (latencies_s[client], natural_key(client)))
         tiers = most = min(self.tiers, len(ranked))
-        needed = 1 if self.update_rule is None else count_needed_updates(self.update_rule)
-        while tiers > 1 and count_share(self.fraction, len(ranked) // tiers) < needed:
+        while tiers > 1 and not self._fits_rule(len(ranked) // tiers):
             tiers -= 1
         if tiers < most:
             text = "%d clients are too few for %d tiers with this rule, so they form %d."

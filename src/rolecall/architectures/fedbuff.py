@@ -107,23 +107,25 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
 
     async def flush(self) -> None:
         """Take a step with the updates in the buffer, and empty it."""
-        buffer, params, count = self.buffer, self.params, len(self.buffer.senders)
-        self.buffer = UpdateBuffer(optimizer=buffer.optimizer)
+        self.buffer = UpdateBuffer(optimizer=await self._apply_buffer(self.buffer))
+
+    async def _apply_buffer(self, buffer: UpdateBuffer) -> OptimizerState:
+        params, count = self.params, len(buffer.senders)
         size = self.count_combined(len(self.clocks) + len({who for who in buffer.senders if who not in self.clocks}))
         total, statistics = buffer.total, buffer.statistics
         if self.update_rule is not None:
             expected = self.count_combined(len(self.progress.clocks))
             if count < size and count < count_needed_updates(self.update_rule) <= expected:
                 self.logger.warning("the last %d updates are too few for the rule, and are not applied.", count)
-                return
+                return buffer.optimizer
             combined = await self._apply_rule(self.update_rule, buffer.updates, count if count < size else expected)
             if combined is None:
-                return
+                return buffer.optimizer
             total = (combined.only("trained") - params.only("trained")) * count
             statistics = combined.only("statistics", "counter")
         moved = await merging(self, params, _step, params, total, statistics, self.server_lr / size)
         samples = sum(update.samples for update in buffer.updates)
-        self.buffer = UpdateBuffer(optimizer=await self._move_to(moved, samples, buffer.optimizer))
+        return await self._move_to(moved, samples, buffer.optimizer)
 
     def _add(self, buffer: UpdateBuffer, sender: rc.RoleId, update: Push, weight: float) -> UpdateBuffer:
         change, statistics, senders = update.values.only("trained"), update.buffers, (*buffer.senders, sender)

@@ -16,18 +16,21 @@ from rolecall.architectures.hermes.allocation import AllocationState, Allocator,
 from rolecall.architectures.hermes.worker import HermesJob, HermesPush
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
+from rolecall.learn.merging import InvalidUpdate
 
 
 class HermesState(msgspec.Struct):
     """The allocator's measurements and choices, and the workers that continue from a model of their own.
 
-    `pulled` has the exact model that each worker pulled last, if a codec or a transform needs the difference from it.
+    `pulled` has the exact model that each worker pulled last, if a codec or a transform needs the difference from it,
+    and `pulled_versions` its version.
     """
 
     timings: AllocationState = msgspec.field(default_factory=AllocationState)
     workloads: dict[str, WorkerLoad] = {}
     independent: dict[str, bool] = {}
     pulled: dict[str, Tensors] = {}
+    pulled_versions: dict[str, int] = {}
 
 
 def weigh_push(global_loss: float, pushed_loss: float) -> float:
@@ -97,8 +100,15 @@ class HermesServer(MergingServer, takes="rounds quorum deadline_s loss_weights a
 
     def _choose_reference(self, worker: rc.RoleId, job: Job) -> Tensors | None:
         if job.pull:
-            self.hermes.pulled[worker] = self.params
+            self.hermes.pulled[worker], self.hermes.pulled_versions[worker] = self.params, job.version
         return self.hermes.pulled.get(worker)
+
+    def _validate(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
+        found = super()._validate(worker, push, pulled)
+        sent = None if pulled is None else self.hermes.pulled_versions.get(worker)
+        if isinstance(found, InvalidUpdate) or sent in (None, found.version):
+            return found
+        return InvalidUpdate(worker, f"after a restart, it builds on version {found.version} of the model, not {sent}")
 
     @rc.task(resumable=True)
     async def run(self) -> None:

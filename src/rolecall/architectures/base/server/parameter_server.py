@@ -75,7 +75,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
     server migrates, start again from the current model.
 
     A worker that is lost, raises an error, misses the deadline or pushes values that are not finite is excluded: it
-    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds.
+    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds, and at
+    once when the run resumes.
 
     A fractional `quorum` counts all workers seen so far. With 0, a round ends when no worker is left, and all are tried
     again in the next.
@@ -199,6 +200,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
             raise ConfigError("transforms", f"{self.id} does not declare what its workers push", hint=hint)
         self.clocks = Clocks(self.progress.clocks)
         self._members: tuple[rc.RoleId, ...] = ()
+        excluded = self.progress.excluded  # the user may have repaired them before resuming the run
+        excluded |= {worker: structs.replace(exclusion, until=0) for worker, exclusion in excluded.items()}
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Serve the workers until the round is over, and test the model."""
