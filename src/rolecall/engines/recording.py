@@ -66,7 +66,7 @@ class Recording:
             raise error
         if error is not None:
             raise ConfigError(str(self.directory.path), f"the run could not be recorded ({error})") from error
-        if is_submitted:  # a replaced conductor may have repeated rounds, with other results
+        if is_submitted or history.failures:  # a restarted conductor or role may have repeated rounds differently
             self.directory.replace_metrics(history.metrics)
             self._series = Series(history.metrics, self._info.main_metric)
         summary = _summary(history, self._info, self._series)
