@@ -109,7 +109,7 @@ class DynamicCoordinator(Coordinator):
     def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
         super()._close_round(good, failures, round)
         self._replied = tuple(good)  # `merged` may get only their mean
-        self.changes.clients = max(self.changes.clients, len({*self.trainers, *good, *failures}))
+        self.changes.clients = max(self.changes.clients, len({*self.trainers, *self.changes.last, *good, *failures}))
         if not isinstance(getattr(self, "upload_codec", None), ErrorFeedback | Lossless | Uncompressed | None):
             warn_once(self, "upload", _ALTERED, "upload", "Wrap a lossy codec in error feedback: ef(...)")
 

@@ -37,6 +37,7 @@ from rolecall.engines.recovery.resuming import (
     score_rounds,
 )
 from rolecall.observe.curve import Series
+from rolecall.runtime.hosting.waits import list_some
 
 PERIOD_S: Final = 60.0
 """How often there is a checkpoint, about, where nobody has said after how many rounds."""
@@ -114,8 +115,15 @@ class Checkpointer:
         self._legends = await self._collect_legends()
         if (resumed := self._checkpoints.resumed) is not None:
             await self._compare_with(resumed)
+            self._warn_of_absent_nodes(resumed)
             if not self._run.policies.any_restarts:  # a restart before the first snapshot needs them
                 self._checkpoints.release(role for roles in self._places.roles.values() for role in roles)
+
+    def _warn_of_absent_nodes(self, resumed: Checkpoint) -> None:
+        homes = {role.home for role in resumed.roles} if self._places.join is not None else ()  # else they join unasked
+        if absent := [node for node in self._places.later if node in homes]:
+            text = "checkpoints: the checkpoint has roles of %s, which take no part until they join again."
+            logger.warning(text, list_some(absent))
 
     async def _compare_with(self, resumed: Checkpoint) -> None:
         checkpoints = self._checkpoints

@@ -13,6 +13,7 @@ from rolecall.app.structure import calls
 from rolecall.core import errors
 from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId
+from rolecall.engines.conductor.attendance import can_catch_up
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.deploying import Deployer
 from rolecall.engines.conductor.hangs import HangDetector
@@ -151,7 +152,7 @@ class Routines:
         mains = [found.role for found in hosted if found.has_main and found.role not in self._finished]
         if self._run.policies.any_restarts:
             await self.supervisor.inspect_roles([node])
-        is_lagging = not self._run.may_lag.isdisjoint(mains) and node not in self._list_running().values()
+        is_lagging = any(can_catch_up(self._run, role) for role in mains) and node not in self._list_running().values()
         if is_lagging and self._checkpointer is not None:  # or the rounds that it skips would count as new ones
             await self._members.ask(node, Agent.go_on, FOREVER, self._checkpointer.round)
         _ = self._members.agent(node)

@@ -399,7 +399,8 @@ def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
     asked = set[type[Role]]()
     for role, saved in checkpoint.roles.items():
         if (hosting := deployed.find(role)) is None:
-            raise ConfigError("resume", f"{file} has the role {role}, which the application lacks")
+            hint = "Keep the saved roles on their nodes. To continue without a node, give it `join: later`"
+            raise ConfigError("resume", f"{file} has the role {role}, which the application lacks", hint=hint)
         if hosting.role_class not in asked and saved.reference is None:  # a private node checks its own
             asked.add(hosting.role_class)
             require_same_state(saved, role, hosting.role_class, other_privacy)

@@ -144,7 +144,8 @@ class CentralDP(GaussianPrivacy):
             same number of clients, which gives a larger epsilon for the same noise.
         noise_cohort: for experiments, add only as much noise to the mean as a round of this many clients would get.
             `epsilon` then limits the metric `simulated_epsilon`, which is no guarantee for this run.
-        population: the number of clients from which that cohort would be sampled; by default, those of the run.
+        population: the number of clients from which that cohort would be sampled; by default, the most that the run
+            has had at a time.
     """
 
     hides: ClassVar[tuple[str, ...]] = ("all_updates", "client_reports", "sample_weights", "other_shapes")
@@ -162,11 +163,11 @@ class CentralDP(GaussianPrivacy):
             require(self, "population", self.population, self.is_simulated, "It has no effect without noise_cohort")
             check_integer(self, "population", self.population, self.noise_cohort or 1)
 
-    def simulate_sampling(self, real: ClientSampling) -> ClientSampling:
-        """Return the sampling of `noise_cohort`, or the real one without it."""
+    def simulate_sampling(self, real: ClientSampling, most_clients: int = 0) -> ClientSampling:
+        """Return the sampling of `noise_cohort`, or the real one without it; `most_clients` includes lost ones."""
         if (cohort := self.noise_cohort) is None:
             return real
-        population = int(self.population or real.population)
+        population = int(self.population or max(real.population, most_clients))
         require(self, "noise_cohort", cohort, real.kind != "known", "It needs random sampling; remove selector=")
         hint = f"It must be at least the {real.expected:g} clients of a round"
         require(self, "noise_cohort", cohort, cohort >= round(real.expected, 6), hint)

@@ -84,9 +84,10 @@ class SecretSampling(rc.Extension, ClientSelector):
 
 
 class ClippingState(msgspec.Struct, omit_defaults=True):
-    """The adaptive clipping bound; None before its first change."""
+    """The adaptive clipping bound; None before its first change. `most_clients` is counted for `noise_cohort`."""
 
     bound: float | None = None
+    most_clients: int = 0
 
     def get_bound(self, privacy: CentralDP | LocalDP) -> float:
         """Return the bound of the current round."""
@@ -344,7 +345,9 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         bound = float(self.clipping.get_bound(privacy))
         sampling = await self._describe_sampling(privacy, chosen)
         release = PrivacyRelease(str(self.id), round, "central", clip=bound, sampling=sampling)
-        privacy = await self._charge_round(privacy, release)
+        if privacy.is_simulated:
+            self.clipping.most_clients = max(self.clipping.most_clients, sampling.population)
+        privacy = await self._charge_round(privacy, release, self.clipping.most_clients)
         if await self._get_weighting("privacy") == "loss":
             raise ConfigError("privacy", "weights by loss depend on private data", hint="Remove rule=")
         expected = sampling.expected or 1
@@ -456,8 +459,10 @@ def _require_large_samples(sampling: ClientSampling, least: int, accepted: float
     enough = rate
     while _compute_small_sample_chance(count, enough, least) > accepted:
         enough = min(1.0, float(f"{enough * 1.1:.2g}"))
-    problem = f"with probability {chance:.2g}, a Poisson sample has fewer than the {least} clients of a secure sum"
-    hint = f"Raise `fraction` to {enough:g}, or give CentralDP(..., sampling='fixed'), whose epsilon is much larger"
+    sample = f"a Poisson sample of the {count} clients that are present"
+    problem = f"with probability {chance:.2g}, {sample} has fewer than the {least} of a secure sum"
+    other = "give CentralDP(..., sampling='fixed'), whose epsilon is much larger"
+    hint = f"Raise `fraction` to {enough:g}, and further if clients may be lost, or {other}"
     raise ConfigError("privacy", problem, hint=hint)
 
 

@@ -97,7 +97,7 @@ class NeighbourSum:
         if len(members) < 2:
             raise SecureSumFailed(
                 f"a secure sum needs two neighbours, and it has {len(members)}. It trains alone until it has two; "
-                "choose a denser topology, such as regular(4)"
+                "if the graph gives it no more, choose a denser topology, such as regular(4)"
             )
         messages = {who: received.get(who, MaskedModel()) for who in members}
         return await merging(self.peer, like, self._unmask, messages, like)

@@ -30,11 +30,11 @@ class PrivacySpender(rc.Role):
     _noise_plan: tuple[object, float] = (None, 0.0)
     """The settings for which the noise was last chosen, and its multiplier."""
 
-    async def _charge_round(self, privacy: Privacy, release: PrivacyRelease) -> Privacy:
+    async def _charge_round(self, privacy: Privacy, release: PrivacyRelease, most_clients: int = 0) -> Privacy:
         """Record a round with its noise, and return the settings that add this noise; raises `BudgetSpent`."""
         sampling = release.sampling or UNSAMPLED
         if isinstance(privacy, CentralDP):
-            sampling = privacy.simulate_sampling(sampling)
+            sampling = privacy.simulate_sampling(sampling, most_clients)
         planned = NoisyRounds(sampling, await self._plan_noise(privacy, release, sampling))
         applied, release = _apply_noise(privacy, release, planned)
         if not await self._is_affordable(privacy, planned):
