@@ -25,6 +25,11 @@ from rolecall.core.records import sound_text
 from .docker_engines import DockerEngine, start_engine
 from .suites import SOAK
 
+# The idle threads of torch and BLAS spin by default. When other tests occupy the cores, each small operation of a
+# reference in plain torch then takes milliseconds. The workers of pytest-xdist inherit these variables.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
+
 # A loaded machine must not fail tests by its slowness, and a failure must come back when they run again.
 settings.register_profile(
     "rolecall",
