@@ -16,8 +16,9 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping
-from typing import Any, Unpack
+from typing import Any, Unpack, cast
 
+import anyio
 import numpy as np
 import numpy.typing as npt
 from msgspec import structs
@@ -28,12 +29,13 @@ from rolecall.architectures.base.building.architecture import Build, role_class
 from rolecall.architectures.base.building.useless_options import warn_of_long_period
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, WorkloadElements, has_personal_layers
 from rolecall.architectures.base.families.peers import connect_peers, fill_defaults, finish_peers, prepare_peers
+from rolecall.architectures.base.peers.catching_up import CommonModel, PeerGreeting
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology, name_members
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
 from rolecall.architectures.base.training.model_needs import ModelNeed
 from rolecall.architectures.base.training.testers import Tester
-from rolecall.architectures.dpsgd import MIXING, AdaptThenCombine, assemble_mixing, mixing_elements
+from rolecall.architectures.dpsgd import MIXING, AdaptThenCombine, SharedModel, assemble_mixing, mixing_elements
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, constructor_options
 from rolecall.core.tensors import Tensors
@@ -79,18 +81,49 @@ class MixingWorker(CooperativeWorker, AdaptThenCombine):
 
 
 class AuxiliaryVariable(MixingWorker):
-    """Holds a model that is mixed, never trained. It may be the workers' only link, so losing it ends the run."""
+    """Holds a model that is mixed, never trained. It may be the workers' only link, so losing it ends the run.
+
+    It reaches each mixing step long before the workers, so its deadline starts when the first of their models arrives.
+    """
 
     on_failure = "fail"
     _is_auxiliary = True
     data: Dataset = rc.element(optional=True)
     transform_stages = ("on_server", "on_result")
+    _mixed_rounds = 0
 
     def _list_model_needs(self) -> list[ModelNeed]:
         return []
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
         return params
+
+    async def main(self) -> None:
+        self._mixed_rounds = self.state.round // self.tau * self.tau
+        await super().main()
+
+    async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
+        buffer = cast(Any, self.models).buffer
+        while self.deadline_s is not None and (sources := await self.sources_in(round)):
+            with self.waiting_for(sources.__iter__, round + 1, "exchange"), anyio.CancelScope() as self._wait:
+                buffer.put_first([await buffer.take(round)], lambda _: 0)
+                break
+        if found := await super().collected(round):
+            self._mixed_rounds = round + 1
+        return found
+
+    async def note_absent_peer(self, who: rc.RoleId) -> None:
+        await super().note_absent_peer(who)
+        if self._wait is not None:
+            self._wait.cancel()
+
+    def _make_greeting(self, who: rc.RoleId) -> PeerGreeting:
+        """Tell a worker that it is behind only if it has missed a mixing step."""
+        return structs.replace(super()._make_greeting(who), finished=max(0, self._mixed_rounds - 1))
+
+    async def adopt_model(self, found: CommonModel) -> None:
+        """Keep a model that has been mixed; a single worker's is no substitute for it."""
+        await super().adopt_model(structs.replace(found, params=self.params) if self._mixed_rounds else found)
 
 
 class _Matrix(Configurable):
