@@ -281,10 +281,12 @@ class StepCoordinator(Tolerant):
             await self._reform()
         while self.state.round < await self.count_rounds():
             await self.safe_point()
-            if not formation.is_outdated(self.state.round):
-                await self._try_step()
-            if formation.is_outdated(self.state.round):
-                await self._reform()
+            round = self.state.round
+            while self.state.round <= round:  # checkpoints count each safe point as a round
+                if not formation.is_outdated(self.state.round):
+                    await self._try_step()
+                if formation.is_outdated(self.state.round):
+                    await self._reform()
         if formation.excluded_until:  # so that they end with the model too
             formation.excluded_until.clear()
             await self._reform()

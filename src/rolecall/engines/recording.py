@@ -195,6 +195,7 @@ def _summary(history: History, info: RunInfo, series: Series) -> Summary:
     rounds = int(points[-1][0]) if points and series.clock == "round" else None
     epsilon = history.last("epsilon")
     # A resumed run also has the stops that it has continued from.
+    first = min(rounds or 0, (history.resumed_round or 0) + 1)  # asynchronous peers stop in different rounds
     stops = [metric.values.get("round") for metric in history.metrics if metric.values.get("stopped_early")]
     return Summary(
         status="stopped" if history.status == "stopped" else "ok",
@@ -213,7 +214,7 @@ def _summary(history: History, info: RunInfo, series: Series) -> Summary:
         main_metric=series.main_metric,
         main_value=series.main_value,
         epsilon=epsilon if isinstance(epsilon, float) else None,
-        stopped_early=any(isinstance(stop, int) and stop >= (rounds or 0) for stop in stops),
+        stopped_early=any(isinstance(stop, int) and stop >= first for stop in stops),
         best_round=history.best_round,
         lost_nodes=history.lost_nodes,
         failures=history.failures,

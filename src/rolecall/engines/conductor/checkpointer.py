@@ -80,6 +80,7 @@ class Checkpointer:
         self.returned: set[RoleId] = set()
         """Those whose main routines have returned."""
         self._asynchronous = run.asynchronous_roles
+        self._saved_rounds: dict[RoleId, int] = {}
         self._is_asynchronous = run.is_asynchronous
         """Whether no routine counts rounds for all, or none is left that does."""
         self._news, self._running, self._taking = anyio.Event(), anyio.CancelScope(), anyio.Lock()
@@ -292,15 +293,16 @@ class Checkpointer:
             done = max((await self._hold_at(0)).values(), default=0)
             if self._run.routines and not (self._run.stopped and (done or self._round)):
                 return
-            await self._hold_at(done)
+            is_together = not self._run.is_asynchronous  # else each ends the round that it is in
+            await self._hold_at(done if is_together else 0)
             if self._run.routines:
                 await self._call(Agent.end_pauses)
             with anyio.move_on_after(self._run.last_round_s or DRAIN_S) as scope:
-                await self._all_wait()
+                await self._all_wait(includes_all=not is_together)
             if self._written is not None:  # what a checkpoint must include depends on what has been saved before
                 await self._written.wait()
             self._round += done
-            if scope.cancelled_caught:
+            if scope.cancelled_caught and is_together:
                 self._warn("not all roles finished the round in time")
                 return
             taken = await self._taken()
@@ -329,9 +331,9 @@ class Checkpointer:
         except RolecallError as error:
             logger.warning("checkpoints: none was saved for the failed round: %s", error)
 
-    async def _all_wait(self) -> None:
+    async def _all_wait(self, *, includes_all: bool = False) -> None:
         while True:
-            late = self._unawaited
+            late = set[RoleId]() if includes_all else self._unawaited
             if len(self._waiting) >= self._run.routines - len(late):
                 there = {role for roles in self._places.roles.values() for role in roles}.difference(late)
                 self._waiting = {name for name in self._waiting if RoleId(name.rpartition(".")[0]) in there}
@@ -377,7 +379,8 @@ class Checkpointer:
                 raise RolecallError(f"{role} is catching up with its peers")
         own = {role: counters[role] for role in self._asynchronous if role in counters}
         # Asynchronous roles have not waited, and will repeat the rounds since their snapshots.
-        metrics = [m for m in self._metrics if m.role not in own or not is_after(m, own[m.role])]
+        saved = self._saved_rounds = self._saved_rounds | own  # a lost role keeps its last saved state
+        metrics = [m for m in self._metrics if m.role not in saved or not is_after(m, saved[m.role])]
         if self._is_asynchronous:
             self._round = max(own.values(), default=self._round)
         holder = self._find_holder(states, kept)

@@ -107,4 +107,4 @@ class CatchUpPeer(ElasticAllReduce, Peer):
             for who in [who for who in before if who not in replicas]:
                 await self.report_loss(rc.errors.RoleLost(who, "it has left the group", "unknown"), round)
         self._reachable = tuple(replicas.ids)
-        self.state.reachable_peers = len(replicas)
+        self.state.reachable_peers = len(replicas) if round > self.state.downloaded_round else 0

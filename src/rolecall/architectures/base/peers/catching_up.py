@@ -204,7 +204,8 @@ class RejoiningReplica(Replica):
 
     async def report_round(self, round: int, params: Tensors) -> None:
         self.wake_waiters()
-        await super().report_round(round, params)
+        if round >= min(self.state.downloaded_round, self.rounds):  # else the model is that of a later round
+            await super().report_round(round, params)
 
     def wake_waiters(self) -> None:
         """Wake the tasks in `wait_until`, after a change of the state."""

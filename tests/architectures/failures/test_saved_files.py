@@ -1,0 +1,85 @@
+"""The files of a run without a server agree with its history after a stop, an error or a restart."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import adpsgd, allreduce, edgegossip, gossip, moshpit, rna
+from rolecall.learn import EarlyStopping, LogisticRegression, Transform
+
+
+def build(builder, **options):
+    given = {"clients": 4, "rounds": 10, "seed": 1, "devices": "edge", "test_every": 1} | options
+    return builder.app(LogisticRegression, "digits", **given)
+
+
+def fail_once(round):
+    """Return a transform that raises on `node3`, the first time that it reaches a round."""
+    pending = [round]
+
+    class Failing(Transform):
+        def on_client(self, change, context):
+            if context.client == "node3" and context.round in pending:
+                pending.clear()
+                raise RuntimeError("once")
+            return change
+
+    return Failing()
+
+
+def list_tests(history, node):
+    found = [each.values for each in history.metrics if each.role.home == node and "accuracy" in each.values]
+    return [(values["round"], values["accuracy"]) for values in found]
+
+
+@pytest.mark.parametrize("builder", [gossip, edgegossip, adpsgd])
+def test_stopped_asynchronous_peers_save_their_final_model_and_all_tests(builder, tmp_path):
+    def control(handle):
+        handle.observers.append(lambda record: getattr(record, "values", {}).get("round") == 4 and handle.stop.set())
+
+    stopped = rc.run_sync(build(builder, rounds=6), engine="sim", checkpoints=tmp_path, on_control=control)
+    assert stopped.status == "stopped"
+    assert rc.Tensors.load(tmp_path / "model.safetensors").distance(stopped.final) == 0
+    resumed = rc.run_sync(build(builder, rounds=6), engine="sim", resume=tmp_path)
+    for node in "node1", "node2", "node3", "node4":
+        assert [round for round, _ in list_tests(resumed, node)] == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("builder", [gossip, adpsgd])
+def test_rounds_that_a_lost_peer_repeats_after_a_resume_are_recorded_once(builder, tmp_path):
+    transforms = [fail_once(5)]
+    app = rc.with_policy(build(builder, transforms=transforms), "continue")
+    assert rc.run_sync(app, engine="sim", checkpoints=tmp_path).failures
+    resumed = rc.run_sync(build(builder, rounds=12, transforms=transforms), engine="sim", resume=tmp_path)
+    rounds = [round for round, _ in list_tests(resumed, "node3")]
+    assert rounds == sorted(set(rounds)) and rounds[-1] == 12
+
+
+def test_repeated_step_of_allreduce_is_not_a_round_of_its_checkpoints(tmp_path):
+    app = build(allreduce, deadline_s=5, transforms=[fail_once(5)])
+    history = rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=1)
+    assert history.last("left_out") == "node3/worker" and history.best_round > 5
+    for name, round in ("best", history.best_round), ("last", 10):
+        file = tmp_path / f"{name}-checkpoint.safetensors"
+        assert rc.run_sync(app, engine="sim", resume=file, checkpoints=tmp_path / name).resumed_round == round
+
+
+@pytest.mark.parametrize("builder", [moshpit, rna])
+def test_peer_that_returns_after_the_others_have_finished_tests_their_model_as_the_last(builder, caplog):
+    app = rc.with_policy(build(builder, deadline_s=5, transforms=[fail_once(5)]), "rerun", backoff_s=5)
+    history = rc.run_sync(app, engine="sim")
+    returned, stayed = list_tests(history, "node3"), list_tests(history, "node1")
+    assert history.failures and returned[-1] == stayed[-1]
+    assert set(returned) <= set(stayed)
+    assert history.best_round == max(stayed, key=lambda test: test[1])[0]
+    assert "lost contact" not in caplog.text
+
+
+def test_summary_says_that_asynchronous_peers_have_stopped_early(tmp_path):
+    app = build(gossip, rounds=30, devices=[0.5, 1, 1, 1], early_stopping=EarlyStopping(patience=3, min_delta=0.9))
+    history = rc.run_sync(app, engine="sim", run_dir=tmp_path)
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert history.curve("stopped_early")[0][0] < summary["rounds"] and summary["stopped_early"]
