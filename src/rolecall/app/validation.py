@@ -116,8 +116,8 @@ class _Relations:
             if not wanted.optional and not _is_a(other, wanted.role_class):
                 text = f"{type_name(other)} ({member}) is not a {type_name(wanted.role_class)}, which {role} declares"
                 is_extension = issubclass(wanted.role_class, Extension)
-                way = "add it to the role's `extensions`" if is_extension else "name another role"
-                yield Problem(path, text, f"Derive the class of {member} from it, or {way}")
+                way = "add that class to its `extensions`" if is_extension else "name another role"
+                yield Problem(path, text, f"Give {member} a subclass of {type_name(wanted.role_class)}, or {way}")
                 return
 
     def members_of(self, target: Members) -> _Members:

@@ -83,7 +83,7 @@ class MixingWorker(CooperativeWorker, AdaptThenCombine):
 class AuxiliaryVariable(MixingWorker):
     """Holds a model that is mixed, never trained. It may be the workers' only link, so losing it ends the run.
 
-    It reaches each mixing step long before the workers, so its deadline starts when the first of their models arrives.
+    It reaches each mixing step long before the workers, so its deadline starts when a neighbour's model arrives.
     """
 
     on_failure = "fail"
@@ -106,7 +106,7 @@ class AuxiliaryVariable(MixingWorker):
         buffer = cast(Any, self.models).buffer
         while self.deadline_s is not None and (sources := await self.sources_in(round)):
             with self.waiting_for(sources.__iter__, round + 1, "exchange"), anyio.CancelScope() as self._wait:
-                buffer.put_first([await buffer.take(round)], lambda _: 0)
+                buffer.put_first([await buffer.take(round)], lambda _: 0)  # an inbox cannot peek
                 break
         if found := await super().collected(round):
             self._mixed_rounds = round + 1

@@ -194,8 +194,8 @@ def _summary(history: History, info: RunInfo, series: Series) -> Summary:
     points = series.points()
     rounds = int(points[-1][0]) if points and series.clock == "round" else None
     epsilon = history.last("epsilon")
-    # A resumed run also has the stops that it has continued from.
-    first = min(rounds or 0, (history.resumed_round or 0) + 1)  # asynchronous peers stop in different rounds
+    # A resumed run also has the stops that it has continued from, and asynchronous peers stop in different rounds.
+    first = min(rounds or 0, (history.resumed_round or 0) + 1)
     stops = [metric.values.get("round") for metric in history.metrics if metric.values.get("stopped_early")]
     return Summary(
         status="stopped" if history.status == "stopped" else "ok",

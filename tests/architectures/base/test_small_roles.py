@@ -98,7 +98,7 @@ def test_the_fastest_are_those_whose_probe_was_quickest() -> None:
 
 def test_error_says_how_to_add_the_prober() -> None:
     app = added(federation(), "server", selector=rc.RoleSpec(FastestSelector))
-    with pytest.raises(rc.errors.ConfigError, match=r"not a TrainingTimeProber.*add it to the role's `extensions`"):
+    with pytest.raises(rc.errors.ConfigError, match=r"not a TrainingTimeProber.*add that class to its `extensions`"):
         rc.run_sync(app)
 
 

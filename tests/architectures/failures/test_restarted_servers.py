@@ -30,9 +30,10 @@ def count_pushes(history, after=0):
 
 class Broken(Transform):
     client: str | None = None
+    until: int = 100
 
     def on_client(self, change, context):
-        if context.client == self.client and context.round > 1:
+        if context.client == self.client and 1 < context.round <= self.until:
             raise OSError("the disk is not mounted")
         return change
 
@@ -45,10 +46,13 @@ def test_run_that_missed_its_quorum_resumes_once_the_client_is_repaired(builder,
     assert history.curve("loss")[-1][0] == 4
 
 
-def test_excluded_worker_is_tried_at_once_after_a_resume(tmp_path):
-    run(build(ps, rounds=10, transforms=[Broken("client2")]), tmp_path)
-    history = run(build(ps, rounds=12, transforms=[Broken()]), tmp_path)
-    assert count_pushes(history, after=10) == {f"client{n}": 2 for n in (1, 2, 3, 4)}
+def test_resumed_run_keeps_an_exclusion_and_says_when_it_ends(tmp_path, caplog):
+    transforms = [Broken("client2", until=10)]
+    run(build(ps, rounds=10, transforms=transforms), tmp_path)
+    history = run(build(ps, rounds=18, transforms=transforms), tmp_path)
+    assert "client2/trainer is excluded until round 17" in caplog.text
+    assert count_pushes(history, after=10)["client2"] == 2
+    assert history.digest == rc.run_sync(build(ps, rounds=18, transforms=transforms), engine="sim").digest
 
 
 def make_counter(fails_at):
@@ -98,7 +102,7 @@ def test_fedat_forms_new_tiers_for_a_rule_that_needs_larger_ones(tmp_path):
     assert Counter(tiers.values()) == {1: 3, 2: 3, 3: 3, 4: 3}
 
 
-def test_hermes_does_not_add_a_push_to_a_model_that_the_restarted_worker_has_forgotten():
+def test_hermes_does_not_add_a_push_to_a_model_that_the_restarted_worker_has_forgotten(caplog):
     sent, pulled_in, errors, due = {}, {}, [], []
 
     class Worker(hermes.HermesWorker):
@@ -118,7 +122,7 @@ def test_hermes_does_not_add_a_push_to_a_model_that_the_restarted_worker_has_for
 
     async def main():
         options = {"fraction": 0.25, "devices": [0.02], "rounds": 16, "lr": 0.3, "shard_size": 100}
-        app = build(hermes, allocation=False, coordinator=Server, trainer=Worker, **options)
+        app = build(hermes, allocation=False, quorum=1.0, coordinator=Server, trainer=Worker, **options)
         async with rc.simulation(rc.with_policy(app, "rerun")) as sim:
             while not (due and due[0] in sim.role("server/coordinator").clocks.idle):
                 due.clear()
@@ -129,4 +133,4 @@ def test_hermes_does_not_add_a_push_to_a_model_that_the_restarted_worker_has_for
 
     history = rc.simulate(main, seed=1)
     assert max(errors) < 0.01
-    assert "restart" in history.last("why")
+    assert history.last("left_out") is None and "after a restart" in caplog.text

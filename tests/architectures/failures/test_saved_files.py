@@ -7,7 +7,7 @@ import json
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, allreduce, edgegossip, gossip, moshpit, rna
+from rolecall.architectures import adpsgd, allreduce, dpsgd, edgegossip, gossip, moshpit, rna
 from rolecall.learn import EarlyStopping, LogisticRegression, Transform
 
 
@@ -16,14 +16,14 @@ def build(builder, **options):
     return builder.app(LogisticRegression, "digits", **given)
 
 
-def fail_once(round):
-    """Return a transform that raises on `node3`, the first time that it reaches a round."""
-    pending = [round]
+def fail_once(round, nodes=("node3",)):
+    """Return a transform that raises on each of some nodes, the first time that it reaches a round."""
+    pending = set(nodes)
 
     class Failing(Transform):
         def on_client(self, change, context):
-            if context.client == "node3" and context.round in pending:
-                pending.clear()
+            if context.client in pending and context.round == round:
+                pending.remove(context.client)
                 raise RuntimeError("once")
             return change
 
@@ -46,6 +46,41 @@ def test_stopped_asynchronous_peers_save_their_final_model_and_all_tests(builder
     resumed = rc.run_sync(build(builder, rounds=6), engine="sim", resume=tmp_path)
     for node in "node1", "node2", "node3", "node4":
         assert [round for round, _ in list_tests(resumed, node)] == [1, 2, 3, 4, 5, 6]
+
+
+def watch_saved_rounds(directory, seen):
+    def control(handle):
+        def note(record):
+            if "accuracy" in getattr(record, "values", ()) and (file := directory / "model.safetensors").exists():
+                seen.add(rc.Tensors.load(file).digest())
+
+        handle.observers.append(note)
+
+    return control
+
+
+def test_checkpoints_continue_after_every_peer_has_restarted(tmp_path):
+    transforms, seen = [fail_once(5, ["node1", "node2", "node3"])], set()
+    app = rc.with_policy(build(dpsgd, clients=3, rounds=20, transforms=transforms), "rerun")
+    control = watch_saved_rounds(tmp_path, seen)
+    history = rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=4, on_control=control)
+    assert len(history.failures) == 3 and len(seen) > 2
+
+
+def test_stop_saves_asynchronous_peers_before_it_waits_for_a_slow_one(tmp_path):
+    saved_at_tests = []
+
+    def control(handle):
+        def note(record):
+            if "accuracy" in getattr(record, "values", ()):
+                saved_at_tests.append((record.role.home, (tmp_path / "model.safetensors").exists()))
+                handle.stop.set()
+
+        handle.observers.append(note)
+
+    app = build(gossip, devices=[1, 1, 1, 0.02])
+    rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=100, on_control=control)
+    assert saved_at_tests[-1] == ("node4", True)
 
 
 @pytest.mark.parametrize("builder", [gossip, adpsgd])

@@ -17,6 +17,7 @@ from rolecall.architectures.hermes.worker import HermesJob, HermesPush
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import InvalidUpdate
+from rolecall.learn.model import NO_TENSORS
 
 
 class HermesState(msgspec.Struct):
@@ -108,7 +109,10 @@ class HermesServer(MergingServer, takes="rounds quorum deadline_s loss_weights a
         sent = None if pulled is None else self.hermes.pulled_versions.get(worker)
         if isinstance(found, InvalidUpdate) or sent in (None, found.version):
             return found
-        return InvalidUpdate(worker, f"after a restart, it builds on version {found.version} of the model, not {sent}")
+        text = "after a restart, %s builds on version %d of the model, not %d, so it pulls again instead of pushing"
+        self.logger.warning(text, worker, found.version, sent)
+        self.hermes.pulled.pop(worker, None)
+        return msgspec.structs.replace(found, values=NO_TENSORS)
 
     @rc.task(resumable=True)
     async def run(self) -> None:

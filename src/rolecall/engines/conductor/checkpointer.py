@@ -17,6 +17,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Record
 from rolecall.core.scores import MainMetric, list_candidates, score_of
 from rolecall.core.tensors import Tensors
+from rolecall.engines.conductor.attendance import can_catch_up
 from rolecall.engines.conductor.final_states import CallAll, collect_best, whole_best
 from rolecall.engines.conductor.model_role import started_roles
 from rolecall.engines.conductor.private_sites import choose_model_role, collect_snapshots
@@ -293,16 +294,15 @@ class Checkpointer:
             done = max((await self._hold_at(0)).values(), default=0)
             if self._run.routines and not (self._run.stopped and (done or self._round)):
                 return
-            is_together = not self._run.is_asynchronous  # else each ends the round that it is in
-            await self._hold_at(done if is_together else 0)
+            await self._hold_at(done)
             if self._run.routines:
                 await self._call(Agent.end_pauses)
             with anyio.move_on_after(self._run.last_round_s or DRAIN_S) as scope:
-                await self._all_wait(includes_all=not is_together)
+                await self._all_wait()
             if self._written is not None:  # what a checkpoint must include depends on what has been saved before
                 await self._written.wait()
             self._round += done
-            if scope.cancelled_caught and is_together:
+            if scope.cancelled_caught:
                 self._warn("not all roles finished the round in time")
                 return
             taken = await self._taken()
@@ -311,6 +311,17 @@ class Checkpointer:
             elif self._is_job and self._run.last_loss_s > stopped_s - _JOB_END_S:
                 self._run.disruption = "nodes were lost while the job was ending"
             await self._write(taken)
+            del taken
+            if self._run.is_asynchronous and self._run.routines and self._run.disruption is None:
+                await self._save_between_rounds()
+
+    async def _save_between_rounds(self) -> None:
+        """Save asynchronous roles again once each has ended its round; a slow one must not delay the first save."""
+        await self._hold_at(0)
+        with anyio.move_on_after(DRAIN_S):
+            while len(self._waiting) < self._run.routines:
+                await self._news.wait()
+        await self._write(await self._taken())
 
     async def rescue(self) -> None:
         """Save the roles of a run that has failed as they are, beside the last checkpoint between two rounds.
@@ -331,9 +342,9 @@ class Checkpointer:
         except RolecallError as error:
             logger.warning("checkpoints: none was saved for the failed round: %s", error)
 
-    async def _all_wait(self, *, includes_all: bool = False) -> None:
+    async def _all_wait(self) -> None:
         while True:
-            late = set[RoleId]() if includes_all else self._unawaited
+            late = self._unawaited
             if len(self._waiting) >= self._run.routines - len(late):
                 there = {role for roles in self._places.roles.values() for role in roles}.difference(late)
                 self._waiting = {name for name in self._waiting if RoleId(name.rpartition(".")[0]) in there}
@@ -375,7 +386,7 @@ class Checkpointer:
         counters = {role: round for role, state in states.items() if (round := round_of(state)) is not None}
         counters |= {role: reference.round for role, reference in kept.items() if reference.round is not None}
         for role in self.late & self._run.lockstep_mains & counters.keys():
-            if getattr(self._run.roles[role].role_class, "skips_rounds", False) and counters[role] != self._round:
+            if can_catch_up(self._run, role) and counters[role] != self._round:
                 raise RolecallError(f"{role} is catching up with its peers")
         own = {role: counters[role] for role in self._asynchronous if role in counters}
         # Asynchronous roles have not waited, and will repeat the rounds since their snapshots.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING
 
 import anyio
@@ -45,7 +46,7 @@ class Routines:
         self._run, self._members, self._places = run, members, places
         self._checkpointer, self._result = checkpointer, result
         self.snapshots = SnapshotKeeper(run, members, places, checkpointer)
-        self.deployer = Deployer(run, members, places, self.snapshots, self._start_late)
+        self.deployer = Deployer(run, members, places, self.snapshots, partial(self._start_late, has_joined=True))
         sizes = RoleSizes(run, members, places, self.snapshots)
         self.supervisor = Supervisor(run, members, places, self.deployer, sizes, self._start_late)
         self._mains = places.mains
@@ -146,13 +147,14 @@ class Routines:
 
     # ------------------------------------------------------------------------------------------ main routines
 
-    async def _start_late(self, node: str, hosted: list[HostedRole]) -> None:
+    async def _start_late(self, node: str, hosted: list[HostedRole], *, has_joined: bool = False) -> None:
         """Start the main routines of roles that have become ready while others were at work."""
         roles = [found.role for found in hosted]
         mains = [found.role for found in hosted if found.has_main and found.role not in self._finished]
         if self._run.policies.any_restarts:
             await self.supervisor.inspect_roles([node])
-        is_lagging = any(can_catch_up(self._run, role) for role in mains) and node not in self._list_running().values()
+        behind = [role for role in mains if role in self._run.may_lag or (has_joined and can_catch_up(self._run, role))]
+        is_lagging = bool(behind) and node not in self._list_running().values()
         if is_lagging and self._checkpointer is not None:  # or the rounds that it skips would count as new ones
             await self._members.ask(node, Agent.go_on, FOREVER, self._checkpointer.round)
         _ = self._members.agent(node)

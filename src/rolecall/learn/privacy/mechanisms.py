@@ -164,7 +164,7 @@ class CentralDP(GaussianPrivacy):
             check_integer(self, "population", self.population, self.noise_cohort or 1)
 
     def simulate_sampling(self, real: ClientSampling, most_clients: int = 0) -> ClientSampling:
-        """Return the sampling of `noise_cohort`, or the real one without it; `most_clients` includes lost ones."""
+        """Return the sampling of `noise_cohort`, or the real one without it, given the most clients so far."""
         if (cohort := self.noise_cohort) is None:
             return real
         population = int(self.population or max(real.population, most_clients))

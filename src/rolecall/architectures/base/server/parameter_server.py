@@ -19,6 +19,7 @@ from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.worker import Job, Push, Pushed, PushWorker
+from rolecall.architectures.base.tolerance import WARNINGS
 from rolecall.architectures.base.transforming import has_transforms, require_transformed, transform_change
 from rolecall.core.error_summary import summarize_for_others
 from rolecall.core.errors import CallerError, ConfigError, Parked, QuorumMissed, RolecallError, RoleLost
@@ -75,8 +76,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     server migrates, start again from the current model.
 
     A worker that is lost, raises an error, misses the deadline or pushes values that are not finite is excluded: it
-    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds, and at
-    once when the run resumes.
+    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds.
 
     A fractional `quorum` counts all workers seen so far. With 0, a round ends when no worker is left, and all are tried
     again in the next.
@@ -200,8 +200,9 @@ class ParameterServer(RoundCoordinator, ServerLink):
             raise ConfigError("transforms", f"{self.id} does not declare what its workers push", hint=hint)
         self.clocks = Clocks(self.progress.clocks)
         self._members: tuple[rc.RoleId, ...] = ()
-        excluded = self.progress.excluded  # the user may have repaired them before resuming the run
-        excluded |= {worker: structs.replace(exclusion, until=0) for worker, exclusion in excluded.items()}
+        waiting = [(who, each) for who, each in self.progress.excluded.items() if each.until > self.state.round + 2]
+        for worker, exclusion in waiting[:WARNINGS]:  # the user may have repaired it before resuming
+            self.logger.warning("%s is excluded until round %d: %s", worker, exclusion.until, exclusion.why)
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Serve the workers until the round is over, and test the model."""
@@ -237,6 +238,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self._measured: list[tuple[rc.RoleId, Update]] = []
         self._exclude_departed()
         self._admit_workers()
+        if self.trainers and len(self.clocks) < self._count_needed():  # a run that has missed its quorum is resumed
+            await self._readmit_workers()
         self._require_quorum()
         if not self.clocks:
             await self._readmit_workers()
@@ -346,7 +349,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
                 self.clocks.admit(worker, slowest)
 
     async def _readmit_workers(self) -> None:
-        """Try the excluded workers again at once, since no other is left; wait for one if all are lost."""
+        """Try the excluded workers again at once, since too few are left; wait for one if all are lost."""
         while not self.trainers:
             await self._await_member(self.trainers, self.state.round + 1)
         excluded = self.progress.excluded
@@ -371,9 +374,11 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self.on_exclude(worker)
         self._require_quorum({worker: error})
 
+    def _count_needed(self) -> int:
+        return max(1, Within(quorum=self.quorum).least(len(self.progress.clocks))) if self.quorum else 0
+
     def _require_quorum(self, latest: dict[rc.RoleId, Exception] | None = None) -> None:
-        needed = max(1, Within(quorum=self.quorum).least(len(self.progress.clocks))) if self.quorum else 0
-        if len(self.clocks) >= needed:
+        if len(self.clocks) >= (needed := self._count_needed()):
             return
         earlier = {who: RolecallError(one.why) for who, one in self.progress.excluded.items() if who not in self.clocks}
         where = f"{self.id}: round {self.state.round + 1}"
