@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping
+from operator import attrgetter
 from typing import Any, Unpack, cast
 
 import anyio
@@ -106,7 +107,7 @@ class AuxiliaryVariable(MixingWorker):
         buffer = cast(Any, self.models).buffer
         while self.deadline_s is not None and (sources := await self.sources_in(round)):
             with self.waiting_for(sources.__iter__, round + 1, "exchange"), anyio.CancelScope() as self._wait:
-                buffer.put_first([await buffer.take(round)], lambda _: 0)  # an inbox cannot peek
+                buffer.put_first([await buffer.take(round)], attrgetter("params.nbytes"))  # an inbox cannot peek
                 break
         if found := await super().collected(round):
             self._mixed_rounds = round + 1
