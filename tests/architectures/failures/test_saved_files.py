@@ -8,6 +8,8 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import adpsgd, allreduce, dpsgd, edgegossip, gossip, moshpit, rna
+from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.recovery.checkpoints import Checkpoints, checkpoints_for
 from rolecall.learn import EarlyStopping, LogisticRegression, Transform
 
 
@@ -118,3 +120,57 @@ def test_summary_says_that_asynchronous_peers_have_stopped_early(tmp_path):
     history = rc.run_sync(app, engine="sim", run_dir=tmp_path)
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert history.curve("stopped_early")[0][0] < summary["rounds"] and summary["stopped_early"]
+
+
+def crash_with_checkpoints(app, crashes, directory, monkeypatch, every):
+    """Crash each node in its round, in a simulation that saves checkpoints; return the history and the saved rounds."""
+    saved = []
+
+    def make_state(deployed, *args, **options):
+        return RunState(deployed, *args, **options, checkpoints=checkpoints_for(deployed, directory, every, None))
+
+    def write(self, checkpoint, *models, original=Checkpoints.write):
+        saved.append(checkpoint.round)
+        original(self, checkpoint, *models)
+
+    async def main():
+        saved.clear()
+        async with rc.simulation(app) as sim:
+            for node, round in crashes.items():
+                await sim.until(lambda round=round: any(m.values.get("round") == round for m in sim.metrics))
+                sim.at(sim.time_s).crash(node, how="reset")
+            return await sim.finished()
+
+    monkeypatch.setattr("rolecall.testing.harness.RunState", make_state)
+    monkeypatch.setattr(Checkpoints, "write", write)
+    return rc.simulate(main, seed=1), saved
+
+
+@pytest.mark.parametrize("rounds", [(10, 10, 10), (10, 12, 14)])
+@pytest.mark.parametrize("builder", [dpsgd, moshpit, gossip])
+def test_checkpoints_continue_after_every_node_has_crashed(builder, rounds, tmp_path, monkeypatch, caplog):
+    app = rc.with_policy(build(builder, clients=3, rounds=40), "rerun", backoff_s=0.01)
+    crashes = dict(zip(("node1", "node2", "node3"), rounds, strict=True))
+    history, saved = crash_with_checkpoints(app, crashes, tmp_path, monkeypatch, every=8)
+    assert len(history.lost_nodes) == 3 and "none was saved" not in caplog.text
+    assert len(saved) >= 4 if builder is gossip else saved == [8, 16, 24, 32, 40]
+
+
+def test_final_model_is_saved_although_a_lost_peer_prevents_checkpoints(tmp_path, monkeypatch, caplog):
+    app = rc.with_policy(build(dpsgd, clients=3, rounds=10), "continue")
+    history, saved = crash_with_checkpoints(app, {"node3": 6}, tmp_path, monkeypatch, every=4)
+    assert saved == [4] and "none was saved after round 10" in caplog.text
+    assert rc.Tensors.load(tmp_path / "model.safetensors") == history.final
+    assert rc.run_sync(app, engine="sim", resume=tmp_path).resumed_round == 4
+
+
+def test_run_without_any_checkpoint_keeps_the_model_of_an_earlier_run(tmp_path, monkeypatch, caplog):
+    earlier = rc.run_sync(build(dpsgd, clients=3, rounds=1), engine="sim", checkpoints=tmp_path)
+
+    def refuse(*args):
+        raise rc.errors.DataError(tmp_path, "cannot be written")
+
+    monkeypatch.setattr(Checkpoints, "write", refuse)
+    rc.run_sync(build(dpsgd, clients=3, rounds=2), engine="sim", checkpoints=tmp_path)
+    assert rc.Tensors.load(tmp_path / "model.safetensors") == earlier.final
+    assert "the final model cannot be written" in caplog.text and "those of an earlier run" in caplog.text

@@ -203,9 +203,9 @@ def test_checkpoints_that_cannot_be_written_are_told_and_cost_nothing_else(
     assert "stale" not in caplog.text
 
 
-@pytest.mark.parametrize(("blocked", "is_stale"), [("last-checkpoint", True), ("best-model", False)])
-def test_failed_write_says_whether_the_model_file_is_stale(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, blocked: str, is_stale: bool
+@pytest.mark.parametrize("blocked", ["last-checkpoint", "best-model"])
+def test_final_model_is_saved_although_the_checkpoint_cannot_be_written(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, blocked: str
 ) -> None:
     def block(record: Record) -> None:
         if isinstance(record, Metric) and (file := tmp_path / f"{blocked}.safetensors").is_file():
@@ -213,12 +213,10 @@ def test_failed_write_says_whether_the_model_file_is_stale(
             (file / "in-the-way").mkdir(parents=True)
 
     rc.run_sync(fedavg.app(LogisticRegression, "digits", clients=2, rounds=1), checkpoints=tmp_path, seed=1)
-    before = (tmp_path / "model.safetensors").read_bytes()
     app = fedavg.app(LogisticRegression, "digits", clients=2, rounds=2)
-    rc.run_sync(app, checkpoints=tmp_path, resume="last", observers=[block])
+    history = rc.run_sync(app, checkpoints=tmp_path, resume="last", observers=[block])
     assert "none was saved" in caplog.text
-    assert ((tmp_path / "model.safetensors").read_bytes() == before) == is_stale
-    assert ("model.safetensors is stale" in caplog.text) == is_stale
+    assert rc.Tensors.load(tmp_path / "model.safetensors") == history.final
 
 
 def test_routines_that_do_not_all_come_to_safe_points_go_on_without(

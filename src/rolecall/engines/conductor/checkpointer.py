@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 import anyio
@@ -76,7 +75,7 @@ class Checkpointer:
         self._limit = checkpoints.every or 1
         """After how many rounds since the last checkpoint all wait for the next."""
         self._waiting: set[str] = set()
-        self.late: set[RoleId] = set()
+        self._late: set[RoleId] = set()
         """Those whose main routines have begun since the last checkpoint, so that nobody waits for them at the next."""
         self.returned: set[RoleId] = set()
         """Those whose main routines have returned."""
@@ -168,7 +167,7 @@ class Checkpointer:
     @property
     def _unawaited(self) -> set[RoleId]:
         """The roles for whose main routines no other waits."""
-        return (self.late | self._asynchronous).intersection(self._places.mains)
+        return (self._late | self._asynchronous).intersection(self._places.mains)
 
     def _observe(self, record: Record) -> None:
         if not isinstance(record, Metric):
@@ -202,6 +201,11 @@ class Checkpointer:
             begun = 0 if rounds is None else rounds - self._round
             await self._call(Agent.continue_counting, routine, begun, self._limit, nodes=[node])
 
+    def note_late(self, mains: Iterable[RoleId]) -> None:
+        """Learn that main routines begin while others are at work."""
+        self._late.update(mains)
+        self._tell()
+
     def _tell(self) -> None:
         self._news.set()
         self._news = anyio.Event()
@@ -219,7 +223,7 @@ class Checkpointer:
                     taken = await self._taken()
                     self._limit = self._checkpoints.every or self._rounds((anyio.current_time() - began_s) / done)
                     self._waiting.clear()
-                    self.late.clear()
+                    self._late.clear()
                     await self._call(Agent.go_on, self._limit, self._round)
                     self._written = anyio.Event()
                 with anyio.CancelScope(shield=True):  # `finish` may halt the rounds meanwhile
@@ -241,6 +245,10 @@ class Checkpointer:
         rounds, began_s, begun = self._limit, anyio.current_time(), dict[str, int]()
         while True:
             while not self._waiting:
+                if self._are_all_late():
+                    await self._count_late_routines()
+                    if self._waiting:
+                        break
                 with anyio.move_on_after(PERIOD_S if self._asynchronous else None) as period:
                     await self._news.wait()
                 is_due = period.cancelled_caught and (self._checkpoints.every is None or not self._run.is_asynchronous)
@@ -254,6 +262,21 @@ class Checkpointer:
             who = ", ".join(sorted(self._waiting)[:3])
             self._warn(f"{who} waited {patience_s:.0f} s for others to end round {self._round + self._limit}")
             begun = await self._skip(rounds, begun)
+
+    def _are_all_late(self) -> bool:
+        """Return whether every routine that counts rounds is late, so that none would stop for the next checkpoint."""
+        mains = self._places.mains.keys()
+        if not self._late or len(mains) != self._run.routines:
+            return False
+        counting = set(mains) if self._run.is_asynchronous else mains - self._asynchronous
+        return bool(counting) and counting <= self._late
+
+    async def _count_late_routines(self) -> None:
+        """Have the late routines stop for the next checkpoint; it waits for those that have aligned their counts."""
+        async with self._taking:
+            self._late = {role for role in self._late & self._run.lockstep_mains if not can_catch_up(self._run, role)}
+            limit = self._limit
+            await self._hold_at(max([limit, *(await self._hold_at(0)).values()]))
 
     async def _skip(self, rounds: int, before: dict[str, int]) -> dict[str, int]:
         """Have all go on, to wait after some rounds more; return how many each has begun since the last checkpoint.
@@ -385,7 +408,7 @@ class Checkpointer:
         states, kept = self._read_states(roles)
         counters = {role: round for role, state in states.items() if (round := round_of(state)) is not None}
         counters |= {role: reference.round for role, reference in kept.items() if reference.round is not None}
-        for role in self.late & self._run.lockstep_mains & counters.keys():
+        for role in self._late & self._run.lockstep_mains & counters.keys():
             if can_catch_up(self._run, role) and counters[role] != self._round:
                 raise RolecallError(f"{role} is catching up with its peers")
         own = {role: counters[role] for role in self._asynchronous if role in counters}
@@ -434,20 +457,9 @@ class Checkpointer:
     def _state(self, role: RoleId, saved: TypedValue) -> Any:
         return read_snapshot(saved, role, self._run.roles[role].role_class).state
 
-    def _warn(self, why: str, *, is_model_new: bool = False) -> None:
-        if not is_model_new and self._stat_model() is not None:
-            why = f"{why.rstrip('.')}. {self._model_file} is stale: it is from an earlier round or run."
+    def _warn(self, why: str) -> None:
+        self._checkpoints.is_model_stale = True
         logger.warning("checkpoints: none was saved after round %d: %s", self._round, why)
-
-    @property
-    def _model_file(self) -> Path:
-        return self._checkpoints.directory / "model.safetensors"
-
-    def _stat_model(self) -> int | None:
-        """Return the inode of the model's file, which each write replaces; None if there is no such file."""
-        with suppress(OSError):
-            return self._model_file.stat().st_ino
-        return None
 
     async def _write(self, taken: _Taken | None) -> None:
         if taken is None:
@@ -455,11 +467,10 @@ class Checkpointer:
         if self._run.disruption is not None:
             self._warn(self._run.disruption)
             return
-        before = self._stat_model()
         try:
             await anyio.to_thread.run_sync(self._write_now, taken, limiter=self._writing)
         except RolecallError as error:
-            self._warn(str(error), is_model_new=self._stat_model() != before)
+            self._warn(str(error))
 
     def _write_now(self, taken: _Taken) -> None:
         self._note_frozen(taken)

@@ -61,12 +61,22 @@ class FinalStates:
             return failures
         if holder is not None:
             result.final = await self._final_params(holder, nodes[holder], result.states, failures)
+            if not with_failed:
+                await self._keep_final(result.final)
             result.tied_names = summaries[nodes[holder]][holder].tied_names
             await collect_best(self._run, self._call, holder, is_between_rounds=True)
             await self._keep_best(result, holder, nodes[holder])
         elif (named := self._run.app.model) is not None and result.status == "ok":
             self._run.log("warning", "model", f"{named} has no parameters in its state, so the run has no model")
         return failures
+
+    async def _keep_final(self, final: Tensors | None) -> None:
+        checkpoints = self._run.checkpoints
+        if final is not None and checkpoints is not None and checkpoints.is_model_stale:
+            try:
+                await anyio.to_thread.run_sync(checkpoints.write_final, final)
+            except OSError as error:
+                logger.warning("checkpoints: the final model cannot be written to %s: %s", checkpoints.directory, error)
 
     async def _keep_best(self, result: RunResult, holder: RoleId, node: str) -> None:
         """Put the best model into the result, and into its file: the run may have ended without a checkpoint."""

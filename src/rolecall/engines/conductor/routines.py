@@ -160,7 +160,7 @@ class Routines:
         _ = self._members.agent(node)
         self._run.more(len(mains))
         if self._checkpointer is not None:
-            self._checkpointer.late.update(mains)
+            self._checkpointer.note_late(mains)
         self._mains.update(dict.fromkeys(mains, node))
         self._hung.difference_update(roles)
         if mains:

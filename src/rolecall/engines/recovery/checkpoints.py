@@ -4,7 +4,7 @@
 |-------------------------------|------------------------------------------------------------------------------|
 | `last-checkpoint.safetensors` | the states of all roles after the last round that was saved                  |
 | `best-checkpoint.safetensors` | the same, after the saved round with the best value of the main metric       |
-| `model.safetensors`           | the parameters after the last one: `load_state_dict` takes them              |
+| `model.safetensors`           | the parameters after the last one, or the final ones, for `load_state_dict`  |
 | `best-model.safetensors`      | those of the best tested round, whether or not it has a checkpoint           |
 
 A run that fails adds `failed-checkpoint.safetensors`: the states in the middle of the round that has failed.
@@ -90,6 +90,8 @@ class Checkpoints:
         """What was logged before the checkpoint that the run resumes from."""
         self.saved_best: BestModel | None = None
         """The round that this run has written to `best-model.safetensors`."""
+        self.is_model_stale = False
+        """Whether the latest checkpoint was not saved, so that `model.safetensors` is of an earlier round or run."""
         self.frozen = resumed.frozen if resumed is not None else None
         """The checksums of the model's frozen entries, once they are known."""
         self._is_source_best = self._has_released = False
@@ -161,15 +163,25 @@ class Checkpoints:
                 self._forget(aside)
         except OSError as error:
             raise DataError(last, f"cannot be written: {error.strerror or error}") from error
-        self._best = best
+        self._best, self.is_model_stale = best, False
+
+    def write_final(self, model: Tensors) -> None:
+        """Write the final model of a run whose last checkpoint was not saved; raises `OSError`."""
+        if not self._claim():
+            raise FileExistsError("the files there are those of an earlier run")
+        model.save(self.directory / _MODEL["last"])
 
     def write_best(self, best: BestModel | None, model: Tensors) -> None:
         """Write the whole model of the best round, unless the directory is still another run's; raises `OSError`."""
-        if not self._is_own and not self._files():
-            self._begin()
-        if self._is_own and best is not self.saved_best:
+        if self._claim() and best is not self.saved_best:
             model.save(self.directory / _MODEL["best"])
             self.saved_best = best
+
+    def _claim(self) -> bool:
+        """Return whether the directory is this run's; only a checkpoint may displace another run's files."""
+        if not self._is_own and not self._files():
+            self._begin()
+        return self._is_own
 
     def _files(self) -> list[Path]:
         return [file for name in CHECKPOINT_FILES if (file := self.directory / name).exists()]
