@@ -101,6 +101,8 @@ class AuxiliaryVariable(MixingWorker):
 
     async def main(self) -> None:
         self._mixed_rounds = self.state.round // self.tau * self.tau
+        if not self.neighbours and self.weights and self.state.round < self.rounds:  # alone, it would end at once
+            await self._await_member(self.neighbours, self.state.round + 1)
         await super().main()
 
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:

@@ -45,7 +45,7 @@ class CenterVariable(cosgd.AuxiliaryVariable):
 
     async def setup(self) -> None:
         if isinstance(self.weights, int | float):  # `--set` may have changed it
-            _check_alpha(self.weights, len(self.neighbours))
+            _check_alpha(self.weights, len(self.neighbours) or 1)  # resumed workers may join later
         if 0 < self.rounds < self.tau:
             text = "rounds=%d is less than tau=%d, so the center stays the initial model. Raise rounds, or lower tau"
             self.logger.warning(text, self.rounds, self.tau)

@@ -9,7 +9,7 @@ from msgspec import structs
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import ditto, dpsgd, fedavg, feddyn, prsgd
+from rolecall.architectures import ditto, dpsgd, easgd, fedavg, feddyn, prsgd
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import LogisticRegression, TorchModel
 from rolecall.learn.privacy import CentralDP
@@ -106,3 +106,18 @@ def test_lost_client_stays_in_the_simulated_population():
 def test_samples_that_become_too_small_for_a_secure_sum_are_blamed_on_the_loss():
     with pytest.raises(ApplicationFailed, match="sample of the 19 clients that are present"):
         run_with_a_loss(fraction=0.7, secure="secagg", privacy=CentralDP(noise_multiplier=1.0))
+
+
+def test_center_waits_for_its_first_worker():
+    def control(handle):
+        async def join():
+            await anyio.sleep(5)
+            await handle.join("node1")
+
+        handle.tasks.append(join)
+
+    app = with_later(build(easgd, clients=2, rounds=8, tau=2, test_every=1), "node1", "node2")
+    history = rc.run_sync(app, engine="sim", on_control=control)
+    assert [m.values["round"] for m in history.metrics if "trained" in m.values and m.role.home == "node1"] == [
+        *range(1, 9)
+    ]

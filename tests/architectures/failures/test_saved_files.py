@@ -7,7 +7,7 @@ import json
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, allreduce, dpsgd, edgegossip, gossip, moshpit, rna
+from rolecall.architectures import adpsgd, allreduce, dpsgd, easgd, edgegossip, gossip, moshpit, rna
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.recovery.checkpoints import Checkpoints, checkpoints_for
 from rolecall.learn import EarlyStopping, LogisticRegression, Transform
@@ -156,12 +156,22 @@ def test_checkpoints_continue_after_every_node_has_crashed(builder, rounds, tmp_
     assert len(saved) >= 4 if builder is gossip else saved == [8, 16, 24, 32, 40]
 
 
-def test_final_model_is_saved_although_a_lost_peer_prevents_checkpoints(tmp_path, monkeypatch, caplog):
-    app = rc.with_policy(build(dpsgd, clients=3, rounds=10), "continue")
+@pytest.mark.parametrize("builder", [dpsgd, moshpit])
+def test_checkpoints_continue_without_a_lost_peer_which_catches_up_after_a_resume(builder, tmp_path, monkeypatch):
+    app = rc.with_policy(build(builder, clients=4, rounds=10), "continue")
     history, saved = crash_with_checkpoints(app, {"node3": 6}, tmp_path, monkeypatch, every=4)
-    assert saved == [4] and "none was saved after round 10" in caplog.text
+    assert saved == [4, 8, 10]
     assert rc.Tensors.load(tmp_path / "model.safetensors") == history.final
-    assert rc.run_sync(app, engine="sim", resume=tmp_path).resumed_round == 4
+    resumed = rc.run_sync(build(builder, clients=4, rounds=14), engine="sim", resume=tmp_path)
+    assert [round for round, _ in list_tests(resumed, "node1")] == list(range(1, 15))
+    rounds = [round for round, _ in list_tests(resumed, "node3")]
+    assert rounds == sorted(set(rounds)) and rounds[-3:] == [12, 13, 14] and 8 not in rounds
+
+
+def test_center_that_runs_ahead_after_a_restart_does_not_stall_the_next_checkpoint(tmp_path, monkeypatch):
+    app = rc.with_policy(build(easgd, clients=3, rounds=16, tau=8), "rerun", backoff_s=0.01)
+    history, saved = crash_with_checkpoints(app, {"center": 1}, tmp_path, monkeypatch, every=2)
+    assert history.metrics[-1].time_s < 30 and saved[-4:] == [10, 12, 14, 16]
 
 
 def test_run_without_any_checkpoint_keeps_the_model_of_an_earlier_run(tmp_path, monkeypatch, caplog):

@@ -77,6 +77,8 @@ class Checkpointer:
         self._waiting: set[str] = set()
         self._late: set[RoleId] = set()
         """Those whose main routines have begun since the last checkpoint, so that nobody waits for them at the next."""
+        self._ahead: set[RoleId] = set()
+        """Those of them that were past the last checkpoint, and may be past the next too."""
         self.returned: set[RoleId] = set()
         """Those whose main routines have returned."""
         self._asynchronous = run.asynchronous_roles
@@ -223,7 +225,7 @@ class Checkpointer:
                     taken = await self._taken()
                     self._limit = self._checkpoints.every or self._rounds((anyio.current_time() - began_s) / done)
                     self._waiting.clear()
-                    self._late.clear()
+                    self._late &= self._ahead
                     await self._call(Agent.go_on, self._limit, self._round)
                     self._written = anyio.Event()
                 with anyio.CancelScope(shield=True):  # `finish` may halt the rounds meanwhile
@@ -403,20 +405,22 @@ class Checkpointer:
             raise RolecallError(f"{absent[0]} is being restarted")
         if (assigned := next((role for role in roles if role not in self._run.roles), None)) is not None:
             raise RolecallError(f"{assigned} was assigned while the application ran, and would be missing later")
-        if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles, self._run.may_lag):
+        may_lag = {role for role in self._run.lockstep_mains if can_catch_up(self._run, role)}
+        if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles, may_lag):
             raise RolecallError(f"{min(lost)} is lost, and its peers would wait for it; the last one with it is kept")
         states, kept = self._read_states(roles)
         counters = {role: round for role, state in states.items() if (round := round_of(state)) is not None}
         counters |= {role: reference.round for role, reference in kept.items() if reference.round is not None}
-        for role in self._late & self._run.lockstep_mains & counters.keys():
-            if can_catch_up(self._run, role) and counters[role] != self._round:
-                raise RolecallError(f"{role} is catching up with its peers")
-        own = {role: counters[role] for role in self._asynchronous if role in counters}
-        # Asynchronous roles have not waited, and will repeat the rounds since their snapshots.
-        saved = self._saved_rounds = self._saved_rounds | own  # a lost role keeps its last saved state
+        self._ahead = {role for role in self._late & may_lag if counters.get(role, 0) > self._round}
+        if self._ahead:
+            raise RolecallError(f"{min(self._ahead)} has returned, and is ahead of its peers")
+        # Asynchronous roles and peers that are behind have not waited, and may repeat the rounds since their snapshots.
+        free = self._asynchronous | may_lag
+        self._saved_rounds |= {role: counters[role] for role in free & counters.keys()}  # a lost one keeps its state
+        saved = dict.fromkeys(may_lag.difference(roles), 0) | self._saved_rounds
         metrics = [m for m in self._metrics if m.role not in saved or not is_after(m, saved[m.role])]
         if self._is_asynchronous:
-            self._round = max(own.values(), default=self._round)
+            self._round = max((counters[role] for role in self._asynchronous & counters.keys()), default=self._round)
         holder = self._find_holder(states, kept)
         model, best_model = await self._models(holder, states[holder]) if holder in states else (None, None)
         app = self._run.app

@@ -134,7 +134,7 @@ class Conductor:
     async def _deploy(self) -> None:
         """Deploy to the nodes. Peers that are behind the checkpoint join once the others work, and so catch up."""
         self._deployer.dropouts.begin(chain(self._nodes, self.dormant))
-        self._run.may_lag |= (behind := find_lagging_roles(self._run))
+        behind = find_lagging_roles(self._run)
         self._lagging = sorted({role.home for role in behind if role.home in self._nodes})
         for node in self._lagging:
             del self._nodes[node]

@@ -153,8 +153,8 @@ class Routines:
         mains = [found.role for found in hosted if found.has_main and found.role not in self._finished]
         if self._run.policies.any_restarts:
             await self.supervisor.inspect_roles([node])
-        behind = [role for role in mains if role in self._run.may_lag or (has_joined and can_catch_up(self._run, role))]
-        is_lagging = bool(behind) and node not in self._list_running().values()
+        is_behind = has_joined and any(can_catch_up(self._run, role) for role in mains)
+        is_lagging = is_behind and node not in self._list_running().values()
         if is_lagging and self._checkpointer is not None:  # or the rounds that it skips would count as new ones
             await self._members.ask(node, Agent.go_on, FOREVER, self._checkpointer.round)
         _ = self._members.agent(node)

@@ -136,8 +136,6 @@ class RunState:
         """Each node that has been lost, also if it has come back, and why."""
         self.min_secure_sums: dict[str, int] = {}
         """The `--min-secure-sum` that each site has reported, or 0."""
-        self.may_lag: set[RoleId] = set()
-        """The roles in lockstep that a checkpoint may hold at an earlier round, since they catch up after a resume."""
         self.failures: list[RoleFailure] = []
         self.recovering: dict[RoleId, bool] = {}
         """The roles that are being restarted, and whether the run has to wait for each."""
@@ -202,7 +200,7 @@ class RunState:
             for packed in objects.values():
                 if template in packed.nodes:
                     packed.nodes.add(node)
-            for roles in (self.lockstep_mains, self.asynchronous_roles, self.may_lag):
+            for roles in (self.lockstep_mains, self.asynchronous_roles):
                 roles.update([RoleId.of(node, role.name) for role in roles if role.home == template])
         return node in self.app.nodes and node not in self.admission.patterns
 

@@ -14,7 +14,7 @@ from rolecall.app.portable import portable
 from rolecall.app.spec import App
 from rolecall.app.structure import first_nodes
 from rolecall.core.errors import ApplicationFailed, ConfigError, RolecallError
-from rolecall.engines.conductor.attendance import StartRule, can_catch_up
+from rolecall.engines.conductor.attendance import StartRule
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import CONDUCTOR, LIMITS, LISTEN, Credentials, OnControl, offer_control
 from rolecall.engines.launchers.linked import LinkedEngine
@@ -39,8 +39,6 @@ class StandingNodes:
         self._run = run
         self.rule = StartRule(run, set(names)) if run.min_nodes is not None or run.admission.patterns else None
         """When the run starts, unless it needs all nodes."""
-        if self.rule is not None:
-            run.may_lag.update(role for role in run.lockstep_mains if can_catch_up(run, role))
 
     async def dial(self, links: NodeNetwork) -> None:
         """Dial those that the run begins with, side by side; with a rule, that is left to `seek`."""

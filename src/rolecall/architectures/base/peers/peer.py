@@ -29,7 +29,7 @@ class Peer(RejoiningReplica, RoundExchange):
     """
 
     skips_rounds: ClassVar[bool] = True
-    """Delays checkpoints while a role that has returned is still behind the others."""
+    """Lets a checkpoint hold the role at an earlier round than its peers, since it catches up after a resume."""
 
     async def main(self) -> None:
         while self.state.round < self.rounds:
