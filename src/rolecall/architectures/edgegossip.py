@@ -26,6 +26,7 @@ import numpy.typing as npt
 import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.training.local import count_samples
 from rolecall.architectures.base.training.model_needs import STEPS, ModelNeed
 from rolecall.architectures.gossip import GOSSIP, GossipNode, GossipState
 from rolecall.core.errors import CallerError, ConfigError
@@ -33,7 +34,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, Scorable
 from rolecall.learn.data.dataset import class_labels, is_regression
 from rolecall.learn.data.views import part_of
-from rolecall.learn.model import computation, resolve_batch_size
+from rolecall.learn.model import computation
 
 __all__ = ("EdgeGossipNode", "EdgeGossipState", "app")
 
@@ -73,13 +74,13 @@ class EdgeGossipNode(GossipNode, takes="rounds batch_size lr test_every budget_s
         return [STEPS._replace(hint="Use gossip with epochs=1")]
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
-        batch_size = resolve_batch_size(self.data, self.batch_size)
-        whole_epoch = math.ceil(len(self.data) / batch_size)
+        counts = count_samples(self.model, self.data, self.batch_size)
+        whole_epoch = counts.steps_per_epoch
         steps = self._count_steps(whole_epoch)
         data = self.data
         if steps < whole_epoch:
             began_s = anyio.current_time()
-            chosen = await self.select_samples(params, round, steps * batch_size)
+            chosen = await self.select_samples(params, round, steps * counts.step)
             data = await self.compute(part_of, self.data, chosen, cost=0)
             self.state.ranking_s = anyio.current_time() - began_s
         began_s = anyio.current_time()

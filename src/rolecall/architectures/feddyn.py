@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 import msgspec
 
@@ -21,6 +21,7 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.seams import with_algorithm_objective
 from rolecall.architectures.base.host import merging, warn_once
+from rolecall.architectures.base.rounds.compression import UplinkState
 from rolecall.core.options import Configurable
 from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
@@ -67,6 +68,8 @@ class Changes(msgspec.Struct):
     clients: int = 0
     pending: int = 0
     """On a client, the round of the change that awaits confirmation, which may arrive after a migration."""
+    codec: Tensors | None = None
+    """On a client whose change awaits confirmation, the earlier state of its upload codec."""
 
 
 class ConfirmingClient(rc.Extension, Trainer):
@@ -79,6 +82,10 @@ class ConfirmingClient(rc.Extension, Trainer):
     def busy(self) -> Generator[None]:
         self.training.memory = self._select_memory(is_sum=False) | (self.own_sum.total or NO_TENSORS) or None
         self._has_trained = True
+        if isinstance(uplink := getattr(self, "uplink", None), UplinkState):  # a residual is a part of the changes
+            if self.own_sum.codec is not None:
+                uplink.codec = self.own_sum.codec or None
+            self.own_sum.codec = uplink.codec or NO_TENSORS
         with super().busy():
             yield
         self.own_sum.pending = self.round
@@ -89,7 +96,11 @@ class ConfirmingClient(rc.Extension, Trainer):
         before, total = self.own_sum, self._select_memory(is_sum=True)
         if not (self._has_trained or before.pending == round) or earlier not in (0, before.last.get(self.id)):
             return False
-        total = total - before.total if before.total and not earlier else total  # the server has begun a new sum
+        if before.total and not earlier:  # the server has begun a new sum
+            total = total - before.total
+            if before.codec and "residual" in before.codec:
+                uplink, names = cast(Any, self).uplink, {"residual": "residual"}
+                uplink.codec = uplink.codec.replace(uplink.codec.select(names) - before.codec.select(names))
         self.own_sum, self._has_trained = Changes(total=total, last={self.id: round}), False
         return True
 

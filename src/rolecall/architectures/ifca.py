@@ -59,6 +59,8 @@ class ClusterCoordinator(PersonalCoordinator):
 
     trainers: rc.Group[ClusterTrainer] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
     clustering = rc.State(Clusters)
+    _outdated: tuple[int, Collection[rc.RoleId]] = (0, ())
+    """The last round whose models were offered for a test, and the clients that have missed them."""
 
     clusters: int = rc.option(2, "the number of models", minimum=1)
     least_updates: int = rc.option(1, "the number of updates that the aggregation rule needs", minimum=1)
@@ -72,7 +74,12 @@ class ClusterCoordinator(PersonalCoordinator):
         choices = await self._offer(self.patient(self.trainers.only(chosen)), round)
         state.of |= {who: index % self.clusters for who, index in choices.items()}
         self._transformed_models = {who.home: f"cluster{state.of[who]}" for who in choices}
-        return await super().ask([who for who in chosen if who in choices], round, params)
+        try:
+            replies = await super().ask([who for who in chosen if who in choices], round, params)
+        except rc.errors.QuorumMissed:
+            self.leave_out(choices.failures, round)
+            raise
+        return rc.Replies[Update](dict(replies), {**choices.failures, **replies.failures}, replies.late)
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         state, models, round = self.clustering, list(self.clustering.models), self.state.round + 1
@@ -88,9 +95,9 @@ class ClusterCoordinator(PersonalCoordinator):
                 models[index] = await merging(self, params, _move, mean, params, models[index])
             elif updates:
                 self.logger.warning("round %d: cluster %d has too few updates for the rule; unchanged", round, index)
-        state.models = models
+        state.models, self._outdated = models, (0, ())  # the round may be a repetition
         if isinstance(self, PeriodicTests) and self.is_test_due(round):  # clients are tested with their choice
-            await self._offer(self.trainers.within(quorum=0, deadline_s=self.deadline_s), round)
+            await self._prepare_testers(round)
         sizes = [*map([*state.of.values()].count, range(self.clusters))]
         if 0 in sizes and (len(state.of) >= len(self.trainers) or round in (1, self.rounds)):
             text = "round %d: a cluster has no client (sizes: %s), and may stay empty. Vary seed, clusters or fraction."
@@ -111,9 +118,14 @@ class ClusterCoordinator(PersonalCoordinator):
     async def _offer(self, clients: rc.Group[ClusterTrainer], round: int) -> rc.Replies[int]:
         models, turns = self.clustering.models, {who: turn for turn, who in enumerate(clients)}
         call = clients.call_each(lambda who: ClusterTrainer.choose.bind(models, turns[who]))
-        replies = await self.answers(call, round)
-        self.leave_out(replies.failures, round)
-        return replies
+        return await self.answers(call, round)
+
+    async def _prepare_testers(self, round: int) -> Collection[rc.RoleId]:
+        if self._outdated[0] != round:
+            replies = await self._offer(self.trainers.within(quorum=0, deadline_s=self.deadline_s), round)
+            self.leave_out(replies.failures, round)
+            self._outdated = round, {*replies.failures}
+        return self._outdated[1]
 
 
 def choose_cluster(

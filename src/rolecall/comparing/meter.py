@@ -15,6 +15,7 @@ import msgspec
 from rolecall.app.spec import App, with_fields
 from rolecall.app.structure import calls
 from rolecall.architectures.base import Worker
+from rolecall.architectures.base.peers.replicas import Replica
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.ifca import ClusterCoordinator, choose_cluster
@@ -237,7 +238,7 @@ class _Meter:
             self._poll(node)
         self._count_samples(trained)
         for holder in own:
-            if isinstance(round := record.values.get("round"), int):  # unless its state counts rounds
+            if isinstance(round := record.values.get("round"), int) and round_of(holder.state_value()) is None:
                 self._rounds[holder.id] = round
             # A server may report before it stores the model; that is then read when it is polled.
             self._read(holder, has_reported=len(self.models) > 1 or self._awaits_report)
@@ -271,8 +272,9 @@ class _Meter:
         self._test_before_limit()
         if self._over.is_set():
             return
+        samples = self._samples + self._count_unreported(instance)
         if len(self.models) == 1:
-            is_free = self._samples == self._cost.samples
+            is_free = samples == self._cost.samples
             self._awaits_report = is_free and held.params != self.models[instance.id].params
         self.models[instance.id] = held
         if isinstance(instance.role, ClusterCoordinator):
@@ -288,7 +290,7 @@ class _Meter:
         before = self._cost
         sent = self._sim.world.sent_bytes, self._sim.world.sent_messages
         self._cost = Point(
-            self._samples,
+            samples,
             self._sim.time_s,
             *sent,
             accuracy=None,
@@ -304,6 +306,13 @@ class _Meter:
             self._test(spent, is_last=spent >= self._budget)
         elif self._unit == "round" and server is None and self._due <= spent < self._budget:
             self._test(spent, is_last=False)
+
+    def _count_unreported(self, holder: RoleInstance) -> int:
+        """Return the samples that peers have trained on for a central model; they report them after the exchange."""
+        if len(self.models) > 1 or not isinstance(holder.role, Replica):
+            return 0
+        roles = (instance.role for node in self._sim.world.living() for instance in node.runtime.instances)
+        return sum(update.samples for role in roles if isinstance(role, Replica) for update in role.unreported)
 
     def _read_client(self, client: RoleId, server: RoleInstance, served: HeldModel) -> HeldModel:
         """Return the model that a client of a server would use: its own, or the server's with its personal layers."""

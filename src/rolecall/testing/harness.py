@@ -21,7 +21,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.randomness import catch_up
 from rolecall.core.records import DeadLetter, Metric, Observer, Record
 from rolecall.core.role import Role
-from rolecall.engines.conductor.run_state import RunState, describe_failed_save, leaving, left_by
+from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failed_save, leaving, left_by
 from rolecall.engines.launchers.sim import ConductedWorld, WorldEngine
 from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
 from rolecall.engines.placement.planner import add_placement
@@ -199,8 +199,14 @@ class Simulation:
     def _with_history(self, failure: Exception) -> Exception:
         """Give a failure the results so far, as `rc.run` does."""
         if isinstance(failure, ApplicationFailed) and (result := left_by(failure)) is not None:
-            failure.history = history_of(self._deployed.app, result, list(self.metrics), 0.0)
+            failure.history = self._make_history(result)
         return failure
+
+    def _make_history(self, result: RunResult) -> History:
+        history = history_of(self._deployed.app, result, list(self.metrics), 0.0)
+        if len(self._run.sent_bytes) == len(history.metrics) > 0:
+            history.sent_bytes = list(self._run.sent_bytes)
+        return history
 
     def _violated(self, error: Exception) -> None:
         if self._violation is None:
@@ -278,7 +284,7 @@ class Simulation:
         if self._engine.failure is not None:
             self._failure_told = True
             raise self._with_history(self._engine.failure)
-        return history_of(self._deployed.app, self._engine.result, list(self.metrics), 0.0)
+        return self._make_history(self._engine.result)
 
     # ------------------------------------------------------------------------------------------ access
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from inspect import getattr_static
 from typing import Any, Final, TypeVar, cast
@@ -252,6 +252,10 @@ class Tolerant(rc.Role):
         raise rc.errors.QuorumMissed(
             f"{self.id}: round {round}, after waiting {RETURN_WAIT_S:g} s for a client", 1, 0, {}
         )
+
+    async def _prepare_testers(self, round: int) -> Collection[rc.RoleId]:
+        """Give the clients what they need to test a round, besides the model; return those that have missed it."""
+        return ()
 
     def _count_model_updates(self, round: int) -> int:
         """Return a number that changes when training has updated the tested model."""

@@ -548,6 +548,14 @@ class TorchModel:
             update = Update(lent.read(), read, found.pop("loss", None), found, steering.mean())
             return Trained(update, self._entries.personal(module), steering.steps or None, steering.layer_steps)
 
+    def _count_samples(self, data: Dataset, batch_size: int) -> tuple[int, int]:
+        """Return how many samples a full step reads, and how many an epoch does."""
+        is_own = self.has_own_training or self._is_lightning  # its loader has single batches, however many make a step
+        size = batch_size if is_own else batch_size * self._technique.accumulate
+        drops_last = getattr(data, "loading", {}).get("drop_last") and len(data) > size
+        epoch = len(data) - len(data) % size if drops_last else len(data)
+        return min(size, len(data)) * (self._technique.accumulate if is_own else 1), epoch
+
     def _number_batches(self, steps: int | range | None) -> range | None:
         """Return the numbers of the batches that these steps read, with `accumulate` batches in each."""
         if steps is None:

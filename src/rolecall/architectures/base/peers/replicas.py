@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import anyio
@@ -12,7 +11,12 @@ import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.tolerance import RoundHooks
-from rolecall.architectures.base.training.local import compute_gradient, require_objectives_used, train_locally
+from rolecall.architectures.base.training.local import (
+    compute_gradient,
+    count_samples,
+    require_objectives_used,
+    train_locally,
+)
 from rolecall.architectures.base.training.model_needs import STEPS, ModelNeed
 from rolecall.architectures.base.training.trainers import Worker
 from rolecall.architectures.base.transforming import require_transformed, transform_change
@@ -188,7 +192,7 @@ class Replica(RoundHooks, Worker):
         """How many batches `run_local_steps` trains on."""
         if (epochs := self.local_training.epochs) is None:
             return self.local_steps
-        return epochs * math.ceil(len(self.data) / resolve_batch_size(self.data, self.batch_size))
+        return epochs * count_samples(self.model, self.data, self.batch_size).steps_per_epoch
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
         """Return `params` after the local steps or epochs of a round (counted from 0); see `run_steps`."""
@@ -212,7 +216,10 @@ class Replica(RoundHooks, Worker):
             found = await train_locally(
                 self, self.model, params, data, **self._batch_settings(data, round), **kept, **extent
             )
-        self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS))
+        read = found.update.samples  # after epochs, that is the size of the data
+        if "epochs" in extent:
+            read = extent["epochs"] * count_samples(self.model, data, self.batch_size).epoch
+        self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS, samples=read))
         what = f"{self.id}: the model after the steps of round {round + 1}"
         try:
             trained = await merging(self, params, require_finite, found.update.params, what, found.memory)

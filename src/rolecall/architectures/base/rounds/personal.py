@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, ClassVar
 
 import msgspec
@@ -33,7 +32,6 @@ class PersonalTrainer(Trainer):
     tests_on_client: ClassVar[bool] = False
     test_data: Dataset | None = rc.element(optional=True)
     own = rc.State(PersonalState)
-    _extra_samples = 0
 
     def personal(self, params: Tensors) -> Tensors:
         return super().personal(self.own.params or params)
@@ -42,18 +40,13 @@ class PersonalTrainer(Trainer):
         self, params: Tensors, step: PlanStep, epochs: int, memory: Tensors | None, **settings: Any
     ) -> Trained:
         """Train what stays on the client, without the user's objective; the samples count as work of this round."""
-        self._extra_samples = epochs * len(self.data)
+        self._extra_samples += self._count_epochs(epochs, step.batch_size)
         settings.setdefault("objective", None)
         settings |= {"lr": step.lr, "round": self.round, "keep_optimizer": self.keep_optimizer, "memory": memory}
         size, seed = step.batch_size, self.seed("personal", self.round)
         return await train_locally(
             self, self.model, params, self.data, epochs=epochs, batch_size=size, seed=seed, **settings
         )
-
-    async def report(
-        self, round: int, samples: int, loss: float | None, began_s: float, metrics: Mapping[str, float] | None = None
-    ) -> None:
-        await super().report(round, samples + self._extra_samples, loss, began_s, metrics)
 
     async def keep(self, params: Tensors, memory: Tensors | None = None) -> None:
         """Store the client's own model, unless training has diverged, which would spoil all later rounds."""

@@ -6,7 +6,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from typing import Literal
+from typing import Any, Literal
 
 import anyio
 import numpy as np
@@ -56,10 +56,20 @@ class RandomSelector(_ShareSelector):
 class CyclicSelector(_ShareSelector):
     """Selects a fraction of the clients in round-robin order, so that all train equally often."""
 
+    _next: tuple[int, int, rc.RoleId | None] = (0, 0, None)
+    """The next round, and the position and the client whose turn it then is; others may have come or gone by then."""
+
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
-        count = self.count(clients)
-        first = (round - 1) * count
+        if not (count := self.count(clients)):
+            return []
+        due, first, who = self._next
+        if due != round:
+            first = (round - 1) * count
+        elif clients[first % len(clients)] != who and who in clients:
+            first = clients.index(who)
+        after = (first + count) % len(clients)
+        self._next = round + 1, after, clients[after]
         return [clients[(first + i) % len(clients)] for i in range(count)]
 
 
@@ -124,19 +134,19 @@ class LossSelector(_ShareSelector):
 
 
 class TrainingTimeProber(rc.Extension):
-    """Extends a trainer: measures how long an epoch over its data takes."""
+    """Extends a trainer: measures how long an epoch over its data takes, or its `local_steps` if it has any."""
 
     model: Model = rc.element()
     data: Dataset = rc.element()
 
     @rc.task
     async def probe(self) -> float:
-        """Train for one epoch, discard the result, and return the duration in seconds on the role's clock."""
+        """Train, discard the result, and return the duration in seconds on the role's clock."""
         began_s = anyio.current_time()
         size = resolve_batch_size(self.data, getattr(self, "batch_size", None) or DEFAULT_BATCH_SIZE)
-        await train_locally(
-            self, self.model, self.model.parameters(), self.data, batch_size=size, seed=self.seed("probe"), objective=[]
-        )
+        count = getattr(self, "_given_local_steps", None)
+        settings: dict[str, Any] = {"steps": count and range(count), "seed": self.seed("probe"), "objective": []}
+        await train_locally(self, self.model, self.model.parameters(), self.data, batch_size=size, **settings)
         return anyio.current_time() - began_s
 
 
@@ -167,6 +177,9 @@ class FastestSelector(_ShareSelector):
             patient = self.probers.only(new).within(quorum=0, deadline_s=self.deadline_s)
             replies = await answered(self, patient.call(TrainingTimeProber.probe))
             self.seconds.update({client: replies.get(client, float("inf")) for client in new})
+            if (timed := sum(math.isfinite(self.seconds[who]) for who in clients)) < self.count(clients):
+                text = "only %d of %d clients have finished their probe, so others are selected by name. %s."
+                self.logger.warning(text, timed, len(clients), "Raise the selector's deadline_s if they were late")
         return self._choose_lowest(clients, lambda client: self.seconds[client])
 
 

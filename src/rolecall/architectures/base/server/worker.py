@@ -20,6 +20,7 @@ from rolecall.architectures.base.server.links import Push as Push
 from rolecall.architectures.base.training.local import (
     compute_gradient,
     copy_states,
+    count_samples,
     may_keep_memory,
     require_objectives_used,
     restore_states,
@@ -167,7 +168,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
         if await may_keep_memory(self, found, job.round):
             self.training.memory = found.memory or None
         update = found.update
-        samples = update.samples if steps else epochs * len(data)
+        samples = update.samples if steps else epochs * count_samples(self.model, data, self._batch_size(job)).epoch
         await self.report(job.round, samples, update.loss, began_s, update.metrics)
         return structs.replace(update, samples=len(data)) if steps else update  # its weight in a mean, as with epochs
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -19,7 +20,7 @@ from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
 from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
-from rolecall.learn.model import computation, training
+from rolecall.learn.model import computation, resolve_batch_size, training
 from rolecall.learn.objectives import ObjectiveCall, list_objectives
 
 _USED_IN_JOB = ContextVar[set[rc.RoleId]]("used_in_job")
@@ -85,6 +86,23 @@ def require_objectives_used(role: rc.Role) -> None:
         raise ConfigError("objective", problem, hint="Call the overridden method with super(), or remove the objective")
 
 
+class SampleCounts(NamedTuple):
+    """How many samples a model reads in a full step, and in an epoch."""
+
+    step: int
+    epoch: int
+
+    @property
+    def steps_per_epoch(self) -> int:
+        return math.ceil(self.epoch / max(1, self.step))
+
+
+def count_samples(model: object, data: learn.Dataset, batch_size: int) -> SampleCounts:
+    """Return the counts, which `accumulate=` of a torch model and `drop_last` of a `DataLoader` change."""
+    count, size = getattr(model, "_count_samples", None), resolve_batch_size(data, batch_size)
+    return SampleCounts(min(size, len(data)), len(data)) if count is None else SampleCounts(*count(data, size))
+
+
 async def train_locally(
     role: rc.Role,
     model: learn.Parametric,
@@ -104,8 +122,8 @@ async def train_locally(
     if "objective" not in settings:
         start = role.training_start if isinstance(role, Minimizing) else None
         settings["objective"] = ObjectiveCall([*use_objectives(role), *list_objectives(also)], received=start)
-    size = min(batch_size, len(data))
-    samples = epochs * len(data) if steps is None else len(steps) * size
+    size, counts = min(batch_size, len(data)), count_samples(model, data, batch_size)
+    samples = epochs * counts.epoch if steps is None else len(steps) * counts.step
     train = training(model, params, data, epochs=epochs, steps=steps, batch_size=batch_size, **settings)
     found = await role.compute(train, cost=rc.Batches(samples, size))
     warn_of_lost_state(role, found.memory or getattr(role, "has_personal_model", False))
@@ -141,11 +159,12 @@ async def compute_gradient(
     """Compute in a worker thread the gradient of the role's batch number `step`, counted from 0."""
     size = min(batch_size, max(1, len(data)))
     gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=role.seed("batches"), round=round)
+    cost = rc.Batches(count_samples(model, data, size).step or 1, size)
     if not isinstance(role, Minimizing):
-        return await role.compute(computation(gradient, model, data), model, params, data, cost=rc.Batches(size, size))
+        return await role.compute(computation(gradient, model, data), model, params, data, cost=cost)
     memory = role.objective_state.kept
     call = ObjectiveCall(use_objectives(role), round=round, lr=lr, memory=memory, received=role.training_start)
-    found = await role.compute(partial(gradient, objective=call), model, params, data, cost=rc.Batches(size, size))
+    found = await role.compute(partial(gradient, objective=call), model, params, data, cost=cost)
     warn_of_lost_state(role, call.memory)
     if call.memory is not None and call.memory.isfinite():  # else one bad batch would spoil all later steps
         role.objective_state = ObjectiveState(kept=call.memory or None)

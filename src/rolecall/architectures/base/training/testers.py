@@ -145,12 +145,18 @@ class ClientTester(PeriodicTests):
         testers = await self.select_testers()
         if self.testers and not testers:
             return
+        if unready := {who for who in await self._prepare_testers(round) if who in testers}:
+            testers = testers.only(who for who in testers if who not in unready)
+            if not testers:
+                self.log(round=round, test_failures=len(unready))
+                return
         if is_masked := getattr(self, "masks_scores", False):  # see `SecureSummation`
             scores, failures = await cast(Any, self).sum_scores_securely(
                 testers.ids, round, params, self._get_limits(testers)
             )
         else:
             scores, failures = await self._collect_scores(testers, round, params)
+        failures += len(unready)
         if scores:
             self.log_means(round, "client", scores, **await self._pool(scores, round), test_failures=failures)
         elif failures:

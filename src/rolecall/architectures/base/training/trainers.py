@@ -17,7 +17,7 @@ from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.training.local import compute_gradient, may_keep_memory, train_locally
+from rolecall.architectures.base.training.local import compute_gradient, count_samples, may_keep_memory, train_locally
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.options import added_later, constructor_options
@@ -180,6 +180,8 @@ class Trainer(Learner, LocalTester):
     """The number of steps in the last training call, or None if the model does not count them."""
     _layer_steps: Mapping[str, int] = {}
     _samples_read: int | None = None
+    _extra_samples = 0
+    """Those that the round has read for a model that stays on the client."""
     _given_local_steps: int | None = None
 
     epochs: int = options.EPOCHS
@@ -210,14 +212,18 @@ class Trainer(Learner, LocalTester):
         """Train with the settings of `step`."""
         began_s, samples = anyio.current_time(), step.epochs * len(self.data)
         with self.busy():
-            self.round, self._samples_read = round, None
+            self.round, self._samples_read, self._extra_samples = round, None, 0
             seed = self.seed("fit", round) if self._given_local_steps is None else self.seed("batches")
             update = await self.fitted(params, self._complete_step(step), seed=seed)
         if self._given_local_steps is not None and self._samples_read is None:
             self._require_own_local_steps()
         samples = samples if self._samples_read is None else self._samples_read  # type: ignore[redundant-expr]
-        await self.report(round, samples, update.loss, began_s, update.metrics)
+        await self.report(round, samples + self._extra_samples, update.loss, began_s, update.metrics)
         return update
+
+    def _count_epochs(self, epochs: int, batch_size: int) -> int:
+        """Return how many samples some epochs read."""
+        return epochs * count_samples(self.model, self.data, batch_size).epoch
 
     def _require_own_local_steps(self) -> None:
         if constructor_options(type(self)).get("local_steps") == constructor_options(Trainer)["local_steps"]:
@@ -265,7 +271,8 @@ class Trainer(Learner, LocalTester):
             also=self.extra_objective,
         )
         self.steps_made, self._layer_steps = found.steps, found.layer_steps
-        self._samples_read = None if count is None else found.update.samples
+        read = self._count_epochs(step.epochs, step.batch_size) if count is None else found.update.samples
+        self._samples_read = (self._samples_read or 0) + read
         if count is None:
             return found
         update = msgspec.structs.replace(found.update, samples=len(self.data))  # its weight in a mean, as with epochs
@@ -376,10 +383,11 @@ class PlannedTrainer(Trainer, takes="keep_optimizer"):
         with self.busy():
             while (step := self.plan.next(round, results)) is not None:
                 purpose = "fit" if not results else f"fit {len(results)}"
-                update = await self.fitted(params, self._complete_step(step), seed=self.seed(purpose, round))
+                step = self._complete_step(step)
+                update = await self.fitted(params, step, seed=self.seed(purpose, round))
                 params = update.params
                 loss = math.nan if update.loss is None else update.loss
-                results.append(learn.StepResult(loss, step.epochs * len(self.data)))
+                results.append(learn.StepResult(loss, self._count_epochs(step.epochs, step.batch_size)))
         if update is None:
             raise rc.Refused(f"{self.id} reached the end of its training plan before round {round}.")
         samples = sum(result.samples for result in results)
