@@ -104,6 +104,9 @@ class AuxiliaryVariable(MixingWorker):
         if not self.neighbours and self.weights and self.state.round < self.rounds:  # alone, it would end at once
             await self._await_member(self.neighbours, self.state.round + 1)
         await super().main()
+        if self.weights and self._mixed_rounds <= self.state.round - self.tau:
+            text = "its model was last mixed in round %d of %d, and lacks the workers' training since."
+            self.logger.warning(text, self._mixed_rounds, self.state.round)
 
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
         buffer = cast(Any, self.models).buffer

@@ -7,7 +7,7 @@ import json
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, allreduce, dpsgd, easgd, edgegossip, gossip, moshpit, rna
+from rolecall.architectures import adpsgd, allreduce, dpsgd, easgd, edgegossip, fedavg, gossip, moshpit, rna
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.recovery.checkpoints import Checkpoints, checkpoints_for
 from rolecall.learn import EarlyStopping, LogisticRegression, Transform
@@ -184,3 +184,37 @@ def test_run_without_any_checkpoint_keeps_the_model_of_an_earlier_run(tmp_path, 
     rc.run_sync(build(dpsgd, clients=3, rounds=2), engine="sim", checkpoints=tmp_path)
     assert rc.Tensors.load(tmp_path / "model.safetensors") == earlier.final
     assert "the final model cannot be written" in caplog.text and "those of an earlier run" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("builder", "node"), [(dpsgd, "node1"), (gossip, "node1"), (allreduce, "node1"), (easgd, "center")]
+)
+def test_best_model_survives_a_crash_of_its_node(builder, node):
+    def lr(round):
+        return 0.3 if round <= 8 else 300.0
+
+    app = rc.with_policy(build(builder, clients=3, rounds=20, lr=lr, main_metric="loss"), "rerun", backoff_s=0.01)
+
+    async def main():
+        async with rc.simulation(app) as sim:
+            await sim.until(lambda: any(m.values.get("round") == 15 and m.role.home == node for m in sim.metrics))
+            sim.at(sim.time_s).crash(node, how="reset")
+            return await sim.finished()
+
+    history, undisturbed = rc.simulate(main, seed=1), rc.run_sync(app, engine="sim")
+    assert history.lost_nodes and history.best_round == undisturbed.best_round < 14
+    assert history.best.distance(undisturbed.best) == 0
+
+
+def test_failure_names_the_round_of_the_saved_model(tmp_path, monkeypatch, caplog):
+    with pytest.raises(rc.errors.ApplicationFailed):
+        crash_with_checkpoints(build(fedavg, rounds=10), {"server": 7}, tmp_path, monkeypatch, every=4)
+    assert "model.safetensors is that of round 4" in caplog.text
+
+
+def test_center_that_returns_after_the_last_mixing_warns(tmp_path, monkeypatch, caplog):
+    app = rc.with_policy(build(easgd, clients=2, rounds=12, tau=2), "rerun", backoff_s=5)
+    rc.run_sync(app, engine="sim")
+    assert "last mixed" not in caplog.text
+    crash_with_checkpoints(app, {"center": 7}, tmp_path, monkeypatch, every=100)
+    assert "its model was last mixed in round 6 of 12" in caplog.text

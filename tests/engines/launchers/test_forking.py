@@ -104,6 +104,15 @@ async def test_a_process_is_ended_with_what_it_has_started(capsys: pytest.Captur
         assert gone(started)
 
 
+async def test_sigterm_ends_a_process_but_not_its_server(tmp_path: Path) -> None:
+    async with ForkServer() as server:
+        process = await Process(server).run("progress", str(tmp_path / "never"))
+        os.kill(psutil.Process(process.pid).ppid(), signal.SIGTERM)
+        assert await (await Process(server).run("tell")).end() == 0
+        os.kill(process.pid, signal.SIGTERM)
+        assert await process.end() == -signal.SIGTERM
+
+
 async def test_leaving_ends_all(capsys: pytest.CaptureFixture[str]) -> None:
     async with ForkServer() as server:
         process = await Process(server).run("sleep")

@@ -66,6 +66,8 @@ class FinalStates:
             result.tied_names = summaries[nodes[holder]][holder].tied_names
             await collect_best(self._run, self._call, holder, is_between_rounds=True)
             await self._keep_best(result, holder, nodes[holder])
+        elif self._run.checkpoints is not None and (round := self._run.checkpoints.model_round) is not None:
+            logger.warning("checkpoints: the final model is lost, so model.safetensors is that of round %d", round)
         elif (named := self._run.app.model) is not None and result.status == "ok":
             self._run.log("warning", "model", f"{named} has no parameters in its state, so the run has no model")
         return failures

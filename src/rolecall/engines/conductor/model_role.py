@@ -40,6 +40,18 @@ def find_model_role(run: RunState, states: Mapping[RoleId, StateSummary]) -> Rol
     return role
 
 
+def predict_model_role(run: RunState) -> RoleId | None:
+    """Return the role that will hold the model if none is lost, judging by the declared states alone."""
+    if run.app.model is not None:
+        return RoleId(run.app.model)
+    started = list(started_roles(run))
+    if holders := [role for role in started if _declares_params(run, role)]:
+        return holders[0]
+    named = [role for role in run.roles if _declares_params(run, role)]
+    sizes = Counter(role.name for role in named)
+    return min(named, key=lambda role: (sizes[role.name], role), default=None)
+
+
 def started_roles(run: RunState) -> dict[RoleId, None]:
     """Return the roles that the application starts with a call, in order."""
     return dict.fromkeys(RoleId(call.role) for call in calls(run.app))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterable
-from functools import partial
+from functools import cached_property, partial
 from typing import Final
 
 import anyio
@@ -16,7 +16,7 @@ from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.final_states import collect_best
 from rolecall.engines.conductor.membership import Membership
-from rolecall.engines.conductor.model_role import started_roles
+from rolecall.engines.conductor.model_role import predict_model_role, started_roles
 from rolecall.engines.conductor.private_sites import collect_snapshots
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
@@ -113,9 +113,12 @@ class SnapshotKeeper:
             await self._wait_for(others)
         if own is None:
             return node in self._members.nodes
-        if is_start_call:
+        holders = [RoleId(self._run.app.model or role)] if is_start_call else []
+        if (predicted := self._model_role) is not None and predicted in own and predicted not in holders:
+            holders.append(predicted)
+        for holder in holders:
             call = partial(self._members.call, nodes=[node])
-            await collect_best(self._run, call, RoleId(self._run.app.model or role), is_between_rounds=True)
+            await collect_best(self._run, call, holder, is_between_rounds=is_start_call)
         if role not in self._places.roles.get(node, ()):  # it is being restarted from the snapshots before
             return False
         for task in others:
@@ -128,6 +131,11 @@ class SnapshotKeeper:
         self._rounds[routine] = before + rounds
         self._run.repeats.commit(own)
         return True
+
+    @cached_property
+    def _model_role(self) -> RoleId | None:
+        """The role whose best model is kept with its snapshots, since that would be lost with its node."""
+        return predict_model_role(self._run)
 
     async def _wait_for(self, asked: dict[asyncio.Task[_Saved | None], list[str]]) -> None:
         """Wait for the snapshots of some nodes as long as a round waits for a reply; name those that are late."""

@@ -78,7 +78,8 @@ class LossSelector(_ShareSelector):
 
     Clients that have not trained yet come first. This is Power-of-Choice with previously reported losses (Cho et al.
     2020). The losses come from the topic `trained` of the relationship `trainers`. Selected clients that report no
-    finite loss are tried again about every fourth round, in at most a quarter of the places.
+    finite loss are tried again about every fourth round, in at most a quarter of the places. A loss counts even if
+    the coordinator rejects the update.
     """
 
     trainers: rc.Group[Worker] = rc.many()

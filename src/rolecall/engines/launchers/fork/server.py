@@ -104,7 +104,8 @@ def read_exactly(connection: socket.socket, size: int) -> bytes:
 
 def serve(descriptor: int) -> NoReturn:
     """Serve until the other end of the socket closes; then end what was forked, and this process."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    for number in signal.SIGINT, signal.SIGTERM:  # its end would kill the nodes, before the run could stop them
+        signal.signal(number, signal.SIG_IGN)
     _name_process("rolecall: fork")
     with socket.socket(fileno=descriptor) as connection:
         _Server(connection).run()
@@ -231,7 +232,8 @@ class _Server:
         os.setsid()
         die_with_parent(server)
         signal.set_wakeup_fd(-1)
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        for number in signal.SIGCHLD, signal.SIGTERM:
+            signal.signal(number, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)  # what a role starts would inherit that it is ignored
         for end in (self._woken, self._waker):
             os.close(end)
