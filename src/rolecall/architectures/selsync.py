@@ -30,12 +30,13 @@ from rolecall.architectures.base.families.groups import GROUPS, NO_COMMON_MODEL,
 from rolecall.architectures.base.families.peers import TrainingSettings, prepare_peers
 from rolecall.architectures.base.host import derive_data_seed, merging
 from rolecall.architectures.base.peers.replicas import PeerState
+from rolecall.architectures.base.training.local import count_samples
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, apply_gradient, lr_at
-from rolecall.learn.model import computation, resolve_batch_size
+from rolecall.learn.model import computation
 
 __all__ = ("ChunkRotation", "SelSyncWorker", "app", "relative_change")
 
@@ -167,7 +168,7 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         """Return the data of the next step, and the number of its batch in their sequence of epochs."""
         state = self.state
         chunk = await self._read_chunk(state.turn)
-        batches = math.ceil(len(chunk) / resolve_batch_size(chunk, self.batch_size))
+        batches = count_samples(self.model, chunk, self.batch_size).steps_per_epoch
         epoch = state.turn if self.chunks is None else state.turn // self.chunks.count
         number = epoch * batches + state.batch
         state.batch += 1

@@ -8,7 +8,19 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import allreduce, ditto, dpsgd, easgd, edgegossip, fedavg, fedbuff, fedrep, gossip, ps
+from rolecall.architectures import (
+    allreduce,
+    ditto,
+    dpsgd,
+    easgd,
+    edgegossip,
+    fedavg,
+    fedbuff,
+    fedrep,
+    gossip,
+    ps,
+    selsync,
+)
 from rolecall.learn import TorchModel
 
 SEEN = []
@@ -109,3 +121,33 @@ def test_simulation_counts_bytes_as_the_engine_does():
     assert rc.simulate(main, seed=1).curve("loss", over="bytes") == rc.run_sync(app, engine="sim").curve(
         "loss", over="bytes"
     )
+
+
+@pytest.mark.parametrize("length", [{"epochs": 1}, {"local_steps": 2}])
+def test_accumulating_drops_only_the_last_short_batch(length):
+    data = [DataLoader(make_data(125), batch_size=10, drop_last=True)]
+    history = run(fedavg, data, TorchModel(Counting, accumulate=8), **length)
+    assert SEEN == [10] * 24 and count_samples(history) == 240
+
+
+@pytest.mark.parametrize(("accumulate", "samples"), [(4, 128), (1, 140)])
+def test_selsync_reads_a_chunk_once_in_an_epoch(accumulate, samples):
+    data = [DataLoader(make_data(samples, seed), batch_size=16, drop_last=True) for seed in range(2)]
+    run(selsync, data, TorchModel(Counting, accumulate=accumulate), epochs=1, rounds=1)
+    assert sum(SEEN) == 2 * 128
+
+
+@pytest.mark.parametrize(
+    ("epochs", "passes", "reads_again", "warns"),
+    [(1, 3, False, True), (3, 1, False, True), (2, 2, False, False), (2, 2, True, False)],
+)
+def test_own_loop_that_ignores_the_epochs_warns(epochs, passes, reads_again, warns, caplog):
+    def train(net, loader, context):
+        optimizer = torch.optim.SGD(net.parameters(), lr=context.lr)
+        for x, y in (batch for _ in range(passes) for batch in loader):
+            nn.functional.cross_entropy(net(x), y).backward()
+            optimizer.step()
+        return {"batches": len(list(loader))} if reads_again else None
+
+    run(fedavg, [make_data(64)], TorchModel(Counting, train=train), epochs=epochs)
+    assert (f"makes {passes} passes over its loader, and context.epochs is {epochs}" in caplog.text) == warns

@@ -187,11 +187,12 @@ def batches_of_epoch(
     join_lone: bool = False,
     drop_last: bool = False,
     window: int | None = None,
+    parts: int = 1,
 ) -> list[Indices]:
     """Return the batches of one epoch: all indices below `samples`, shuffled, the last batch perhaps smaller.
 
     `join_lone` adds a last batch of one sample to the one before, for models that need two (batch normalisation).
-    `drop_last` leaves a smaller one out, unless it is the only one.
+    `drop_last` leaves a smaller one out, unless it is the only one; of batches in `parts`, only a smaller part.
     `window` says how many in a row are shuffled among themselves, where not all are.
     """
     high, low = divmod(seed % 2**64, 2**32)
@@ -205,15 +206,20 @@ def batches_of_epoch(
         order = np.concatenate(
             [rng.permutation(np.arange(at, min(at + window, samples))) for at in range(0, samples, window)]
         )
-    if drop_last and samples > batch_size:
-        order = order[: samples - samples % batch_size]
-    last = max(0, _count(samples, batch_size, join_lone, drop_last) - 1) * batch_size
+    if drop_last:
+        order = order[: count_kept(samples, batch_size // parts)]
+    last = max(0, _count(len(order), batch_size, join_lone) - 1) * batch_size
     return [*(order[at : at + batch_size] for at in range(0, last, batch_size)), order[last:]]
 
 
-def _count(samples: int, batch_size: int, join_lone: bool, drop_last: bool) -> int:
+def count_kept(samples: int, batch_size: int) -> int:
+    """Return how many samples are left without a smaller last batch, unless that is the only one."""
+    return samples - samples % batch_size if samples > batch_size else samples
+
+
+def _count(samples: int, batch_size: int, join_lone: bool) -> int:
     full, rest = divmod(samples, batch_size)
-    return full if full and (drop_last or (join_lone and rest == 1)) else full + (rest > 0)
+    return full if full and join_lone and rest == 1 else full + (rest > 0)
 
 
 def epochs_of_batches(
@@ -249,12 +255,14 @@ class BatchOrder:
         join_lone: bool = False,
         drop_last: bool = False,
         window: int | None = None,
+        parts: int = 1,
     ) -> Indices:
         """Return the batch that comes `step`-th (from 0)."""
         _require("batch_size", batch_size)
         _require("step", step, least=0)
-        epoch, at = divmod(step, _count(samples, batch_size, join_lone, drop_last))
-        key = (samples, batch_size, seed, join_lone, drop_last, window)
+        kept = count_kept(samples, batch_size // parts) if drop_last else samples
+        epoch, at = divmod(step, _count(kept, batch_size, join_lone))
+        key = (samples, batch_size, seed, join_lone, drop_last, window, parts)
         known, batches = self._current.get(key, (-1, []))
         if known != epoch:
             batches = batches_of_epoch(
@@ -265,6 +273,7 @@ class BatchOrder:
                 join_lone=join_lone,
                 drop_last=drop_last,
                 window=window,
+                parts=parts,
             )
             if len(self._current) >= _SEQUENCES:
                 self._current.clear()

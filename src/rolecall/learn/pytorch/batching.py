@@ -45,6 +45,8 @@ class Batching:
 
     pool: ModulePool
     """Lends the copies that are tried; the model sets it."""
+    parts = 1
+    """How many of the loader's batches make one here, because the built-in loop accumulates them; the model sets it."""
 
     def __init__(self, module: nn.Module, uses_rng: bool | None, own: Mapping[bool, object], device: Device) -> None:
         self._module, self._order, self._device = module, BatchOrder(), device
@@ -115,7 +117,7 @@ class Batching:
             return {"join_lone": self._joins_lone(data, batch_size)}
         window = data.window if data.loading.get("shuffle", True) else 1
         if data.loading.get("drop_last"):
-            return {"drop_last": True, "window": window}
+            return {"drop_last": True, "window": window, "parts": self.parts}
         return {"join_lone": self._joins_lone(data, batch_size), "window": window}
 
     def _joins_lone(self, data: Dataset, batch_size: int) -> bool:

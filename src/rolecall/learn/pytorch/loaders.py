@@ -28,6 +28,7 @@ from rolecall.learn.data.streams import SampleStream
 from rolecall.learn.pytorch.batching import Epoch
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.drawing import guard_reads
+from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import BatchReader
 
 _END: Final = object()
@@ -69,6 +70,14 @@ def make_loader(
     return loader
 
 
+def warn_of_other_epochs(loader: DataLoader[Any], epochs: int, steps: int) -> None:
+    """Warn if a function has trained for other epochs than are counted; a pass without steps may be a test."""
+    passes = loader.sampler.passes if isinstance(loader.sampler, EpochSampler) else 0
+    if 0 < passes < epochs or (passes > epochs and steps > epochs * len(loader)):
+        problem = f"train= makes {passes} passes over its loader, and context.epochs is {epochs}"
+        warn_once(f"TorchModel: {problem}. Samples and simulated time follow the latter, so loop over it.")
+
+
 def _repeat(batches: Sequence[Indices]) -> Epoch:
     return lambda epoch: batches
 
@@ -77,12 +86,12 @@ class EpochSampler(Sampler[int]):
     """The samples of one epoch after the other; it stops between two batches when the role that trains is cancelled."""
 
     def __init__(self, epoch: Epoch) -> None:
-        self._epoch, self._done, self._first = epoch, 0, epoch(0)
+        self._epoch, self.passes, self._first = epoch, 0, epoch(0)
         self.sizes = [len(batch) for batch in self._first]
 
     def __iter__(self) -> Iterator[int]:
-        batches = self._epoch(self._done) if self._done else self._first
-        self._done += 1
+        batches = self._epoch(self.passes) if self.passes else self._first
+        self.passes += 1
         for batch in batches:
             stop_if_cancelled()
             lend()  # the generators of random numbers, to threads that wait for them

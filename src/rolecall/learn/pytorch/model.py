@@ -16,7 +16,7 @@ from rolecall.core.errors import CallerError, ConfigError, WrongType, summary_of
 from rolecall.core.randomness import ELEMENT_SEED, is_packaged, repeatable
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
-from rolecall.learn.data.dataset import ArrayDataset, Dataset
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, count_kept
 from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
 from rolecall.learn.model import (
     NO_TENSORS,
@@ -192,6 +192,7 @@ class TorchModel:
         has_lightning = self._is_tested_by_lightning or lightning.is_lightning_module(self._module)
         own = {mode: self._module if has_lightning else code for mode, code in modes if code}
         self._batching = Batching(self._module, uses_rng, own, self._device)
+        self._batching.parts = 1 if True in own else accumulate
         self._reset()
         require_plain_steps(self._optimizer([*self._module.parameters()], 0.1))
         self.train_together: Callable[..., list[Trained | None]] | None = train_together if batched else None
@@ -528,7 +529,7 @@ class TorchModel:
         """Train by a function of the user's."""
         from rolecall.learn.pytorch.functions import trained_by
         from rolecall.learn.pytorch.layout import pool_channels_last
-        from rolecall.learn.pytorch.loaders import make_loader
+        from rolecall.learn.pytorch.loaders import make_loader, warn_of_other_epochs
         from rolecall.learn.pytorch.notices import warn_once
 
         first = steps.start if isinstance(steps, range) else 0
@@ -539,6 +540,8 @@ class TorchModel:
             loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first)
             with stream.drawing(), pool_channels_last(self._channels_last):
                 found = trained_by(function, lent, loader, context, steering)
+            if self._train is not None and not isinstance(steps, int):
+                warn_of_other_epochs(loader, context.epochs, steering.steps)
             steering.finish()
             if self._train is not None and isinstance(steps, range) and steering.has_state:
                 problem = "a round is a few steps here, after which the optimizer that train= makes loses its state"
@@ -550,11 +553,9 @@ class TorchModel:
 
     def _count_samples(self, data: Dataset, batch_size: int) -> tuple[int, int]:
         """Return how many samples a full step reads, and how many an epoch does."""
-        is_own = self.has_own_training or self._is_lightning  # its loader has single batches, however many make a step
-        size = batch_size if is_own else batch_size * self._technique.accumulate
-        drops_last = getattr(data, "loading", {}).get("drop_last") and len(data) > size
-        epoch = len(data) - len(data) % size if drops_last else len(data)
-        return min(size, len(data)) * (self._technique.accumulate if is_own else 1), epoch
+        epoch = count_kept(len(data), batch_size) if getattr(data, "loading", {}).get("drop_last") else len(data)
+        parts = self._batching.parts
+        return min(batch_size * parts, epoch) * (self._technique.accumulate // parts), epoch
 
     def _number_batches(self, steps: int | range | None) -> range | None:
         """Return the numbers of the batches that these steps read, with `accumulate` batches in each."""
