@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 
 import pytest
+from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, allreduce, dpsgd, easgd, edgegossip, fedavg, gossip, moshpit, rna
+from rolecall.architectures import adpsgd, allreduce, dpsgd, easgd, edgegossip, fedavg, gossip, moshpit, rna, wagma
 from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.node.saved_states import read_snapshot
+from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.engines.recovery.checkpoints import Checkpoints, checkpoints_for
 from rolecall.learn import EarlyStopping, LogisticRegression, Transform
 
@@ -218,3 +221,46 @@ def test_center_that_returns_after_the_last_mixing_warns(tmp_path, monkeypatch, 
     assert "last mixed" not in caplog.text
     crash_with_checkpoints(app, {"center": 7}, tmp_path, monkeypatch, every=100)
     assert "its model was last mixed in round 6 of 12" in caplog.text
+
+
+def test_center_saves_no_rounds_that_no_worker_has_trained(tmp_path):
+    transforms = [fail_once(6, ["node1", "node2"])]
+    app = build(easgd, clients=2, rounds=20, tau=2, transforms=transforms)
+    with pytest.raises(rc.errors.ApplicationFailed):
+        rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=4)
+    assert rc.run_sync(app, engine="sim", resume=tmp_path).resumed_round == 4
+
+
+@pytest.mark.parametrize("builder", [dpsgd, wagma, rna])
+def test_peers_catch_up_in_a_resumed_run_without_further_rounds(builder, tmp_path, monkeypatch, caplog):
+    app, crashes = rc.with_policy(build(builder, clients=4, rounds=12), "continue"), {"node1": 6, "node2": 6}
+    history, _ = crash_with_checkpoints(app, crashes, tmp_path, monkeypatch, every=4)
+    caplog.clear()
+    resumed = rc.run_sync(app, engine="sim", resume=tmp_path)
+    assert {state.round for role, state in resumed.states.items() if role.endswith("/worker")} == {12}
+    assert resumed.final in [state.params for role, state in history.states.items() if role.endswith("/worker")]
+    assert rc.Tensors.load(tmp_path / "model.safetensors") == resumed.final and "dead letter" not in caplog.text
+
+
+def test_stop_while_a_lagging_peer_joins_keeps_its_state(tmp_path, monkeypatch):
+    app = rc.with_policy(build(dpsgd, clients=4, rounds=12, network="wan"), "continue")
+    crash_with_checkpoints(app, {"node1": 6}, tmp_path, monkeypatch, every=4)
+
+    def control(handle):
+        async def stop():
+            handle.stop.set()
+
+        handle.tasks.append(stop)
+
+    rc.run_sync(app, engine="sim", resume=tmp_path, on_control=control)
+    saved = read_checkpoint(tmp_path / "last-checkpoint.safetensors").roles["node1/worker"]
+    assert read_snapshot(saved, "node1/worker", dpsgd.DPSGDNode).state.round >= 4
+
+
+def test_lost_peer_that_cannot_catch_up_keeps_the_last_complete_checkpoint(tmp_path, monkeypatch):
+    app = rc.with_policy(build(wagma, clients=4, rounds=12), "continue")
+    related = {key: {k: v for k, v in of.items() if k != "peer_replicas"} for key, of in app.relationships.items()}
+    app = structs.replace(app, relationships=related)
+    history, saved = crash_with_checkpoints(app, {"node3": 6}, tmp_path, monkeypatch, every=4)
+    assert saved == [4] and rc.Tensors.load(tmp_path / "model.safetensors") == history.final
+    assert rc.run_sync(app, engine="sim", resume=tmp_path).resumed_round == 4

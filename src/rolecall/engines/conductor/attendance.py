@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from rolecall.app.structure import calls, first_nodes
+from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.run_state import RunState
@@ -104,7 +105,11 @@ def _read_counts(roles: Iterable[ResolvedRole], element: str, attribute: str) ->
 
 def can_catch_up(run: RunState, role: RoleId) -> bool:
     """Return whether a role skips to the round of its peers when it joins late."""
-    return bool(getattr(run.roles[role].role_class, "skips_rounds", False))
+    kind = run.roles[role].role_class
+    if not getattr(kind, "skips_rounds", False):
+        return False
+    sources = declarations(kind).relationships["peer_replicas"]
+    return not sources.optional or sources.name in run.deployed.relationships[role.home][role.name]
 
 
 def find_lagging_roles(run: RunState) -> set[RoleId]:

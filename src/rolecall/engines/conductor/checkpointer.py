@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, Final, NamedTuple
 
 import anyio
@@ -262,7 +262,7 @@ class Checkpointer:
                 await self._all_wait()
                 return
             who = ", ".join(sorted(self._waiting)[:3])
-            self._warn(f"{who} waited {patience_s:.0f} s for others to end round {self._round + self._limit}")
+            self._report_unsaved(f"{who} waited {patience_s:.0f} s for others to end round {self._round + self._limit}")
             begun = await self._skip(rounds, begun)
 
     def _are_all_late(self) -> bool:
@@ -274,7 +274,7 @@ class Checkpointer:
         return bool(counting) and counting <= self._late
 
     async def _count_late_routines(self) -> None:
-        """Have the late routines stop for the next checkpoint; it waits for those that have aligned their counts."""
+        """Have the late routines stop for the next checkpoint; it waits only for peers, whose counts are right."""
         async with self._taking:
             self._late = {role for role in self._late & self._run.lockstep_mains if not can_catch_up(self._run, role)}
             limit = self._limit
@@ -328,7 +328,7 @@ class Checkpointer:
                 await self._written.wait()
             self._round += done
             if scope.cancelled_caught:
-                self._warn("not all roles finished the round in time")
+                self._report_unsaved("not all roles finished the round in time")
                 return
             taken = await self._taken()
             if not self._run.stopped:  # no round will be repeated
@@ -383,7 +383,7 @@ class Checkpointer:
             async with self._places.changing:  # no role is between two nodes
                 taken = await self._take()
         except RolecallError as error:
-            self._warn(str(error))
+            self._report_unsaved(str(error))
             return None
         finally:  # now, since the next rounds begin before this one is written
             tests, self._tests = self._tests, []
@@ -411,9 +411,7 @@ class Checkpointer:
         states, kept = self._read_states(roles)
         counters = {role: round for role, state in states.items() if (round := round_of(state)) is not None}
         counters |= {role: reference.round for role, reference in kept.items() if reference.round is not None}
-        self._ahead = {role for role in self._late & may_lag if counters.get(role, 0) > self._round}
-        if self._ahead:
-            raise RolecallError(f"{min(self._ahead)} has returned, and is ahead of its peers")
+        self._check_peers(may_lag, roles.keys(), counters)
         # Asynchronous roles and peers that are behind have not waited, and may repeat the rounds since their snapshots.
         free = self._asynchronous | may_lag
         self._saved_rounds |= {role: counters[role] for role in free & counters.keys()}  # a lost one keeps its state
@@ -436,6 +434,16 @@ class Checkpointer:
         )
         held = HeldModel.of(states[holder]) if holder in states else None
         return _Taken(checkpoint, metrics, model, best_model, holder, counters, held)
+
+    def _check_peers(self, peers: set[RoleId], present: Collection[RoleId], counters: dict[RoleId, int]) -> None:
+        """Raise `RolecallError` unless the peers that are behind can catch up with one that has trained this round."""
+        training = {role for role in peers if not self._run.roles[role].role_class._is_auxiliary}  # pyright: ignore[reportPrivateUsage]
+        have_all_waited = peers == training.intersection(present) - self._late  # their counters may then mean anything
+        if not have_all_waited and all(counters.get(role, 0) < self._round for role in training):
+            raise RolecallError("no peer that trains has finished this round")
+        self._ahead = {role for role in self._late & peers if counters.get(role, 0) > self._round}
+        if self._ahead:
+            raise RolecallError(f"{min(self._ahead)} has returned, and is ahead of its peers")
 
     async def _models(self, holder: RoleId, state: Any) -> tuple[Tensors | None, Tensors | None]:
         """Return the whole last model, and the best unless it has been written already."""
@@ -461,7 +469,7 @@ class Checkpointer:
     def _state(self, role: RoleId, saved: TypedValue) -> Any:
         return read_snapshot(saved, role, self._run.roles[role].role_class).state
 
-    def _warn(self, why: str) -> None:
+    def _report_unsaved(self, why: str) -> None:
         self._checkpoints.is_model_stale = True
         logger.warning("checkpoints: none was saved after round %d: %s", self._round, why)
 
@@ -469,12 +477,12 @@ class Checkpointer:
         if taken is None:
             return
         if self._run.disruption is not None:
-            self._warn(self._run.disruption)
+            self._report_unsaved(self._run.disruption)
             return
         try:
             await anyio.to_thread.run_sync(self._write_now, taken, limiter=self._writing)
         except RolecallError as error:
-            self._warn(str(error))
+            self._report_unsaved(str(error))
 
     def _write_now(self, taken: _Taken) -> None:
         self._note_frozen(taken)

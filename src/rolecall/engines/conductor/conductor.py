@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any, Final, TypeAlias
@@ -161,6 +162,8 @@ class Conductor:
                 for node in self._lagging:
                     if node not in self._lost and node not in self._nodes:
                         self.joined(node)
+                        run.more(1)  # or the run could end before the node has its roles
+                        tasks.start_soon(self._count_admission, node)
                 self._at_work.set()
                 for task in self._handle.tasks if self._handle is not None else ():
                     tasks.start_soon(task)
@@ -180,6 +183,13 @@ class Conductor:
             tasks.cancel_scope.cancel()
         if not is_kept:
             await self._keep(with_failed=False)
+
+    async def _count_admission(self, node: str) -> None:
+        try:
+            with suppress(Exception):  # the deployer has logged it
+                await self._deployer.admitted(node)
+        finally:
+            self._run.routine_ended()
 
     # ------------------------------------------------------------------------------------------ joining
 

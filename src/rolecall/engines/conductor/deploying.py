@@ -160,6 +160,11 @@ class Deployer:
         self._tasks = None
         self._begun.set()
 
+    @property
+    def is_admitting(self) -> bool:
+        """Whether a node is getting its roles."""
+        return not all(admission.done() for admission in self._admissions.values())
+
     def admit(self, node: str) -> None:
         """Begin to give a node its roles, if the others are at work."""
         if self._tasks is not None and self._run.failure is None:

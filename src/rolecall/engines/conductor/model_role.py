@@ -48,8 +48,12 @@ def predict_model_role(run: RunState) -> RoleId | None:
     if holders := [role for role in started if _declares_params(run, role)]:
         return holders[0]
     named = [role for role in run.roles if _declares_params(run, role)]
-    sizes = Counter(role.name for role in named)
-    return min(named, key=lambda role: (sizes[role.name], role), default=None)
+    return _choose_rarest(named) if named else None
+
+
+def _choose_rarest(roles: list[RoleId]) -> RoleId:
+    sizes = Counter(role.name for role in roles)
+    return min(roles, key=lambda role: (sizes[role.name], role))
 
 
 def started_roles(run: RunState) -> dict[RoleId, None]:
@@ -72,8 +76,7 @@ def _infer(run: RunState, states: Mapping[RoleId, StateSummary]) -> RoleId | Non
         rivals = named or holders
         if not rivals:
             return None
-        sizes = Counter(role.name for role in rivals)
-        role = min(rivals, key=lambda role: (sizes[role.name], role))
+        role = _choose_rarest(rivals)
         peers = _exclude_stragglers(run, [peer for peer in rivals if peer.name == role.name], states)
         role = _prefer_largest_group(run, min(peers), {peer: states[peer] for peer in peers})
     rival = min((other for other in rivals if not _are_peers(run, role, other)), default=None)

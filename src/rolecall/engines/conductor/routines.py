@@ -84,7 +84,8 @@ class Routines:
         self._tasks = None
         self.deployer.close()
         self.supervisor.close()
-        self.snapshots.release()
+        if not self.deployer.is_admitting:  # else the last checkpoint would hold roles that were not restored
+            self.snapshots.release()
 
     def _list_running(self) -> dict[str, str]:
         running = {f"{role}.main": node for role, node in self._mains.items()}

@@ -90,8 +90,8 @@ class Checkpoints:
         """What was logged before the checkpoint that the run resumes from."""
         self.saved_best: BestModel | None = None
         """The round that this run has written to `best-model.safetensors`."""
-        self.model_round = resumed.round if resumed is not None and self._is_own else None
-        """The round of the model in `model.safetensors`, if it is this run's."""
+        self.model_round: int | None = None
+        """The round of the model that this run has written to `model.safetensors`."""
         self.is_model_stale = False
         """Whether the latest checkpoint was not saved, so that `model.safetensors` is of an earlier round or run."""
         self.frozen = resumed.frozen if resumed is not None else None

@@ -40,7 +40,7 @@ class PersonalTrainer(Trainer):
         self, params: Tensors, step: PlanStep, epochs: int, memory: Tensors | None, **settings: Any
     ) -> Trained:
         """Train what stays on the client, without the user's objective; the samples count as work of this round."""
-        self._extra_samples += self._count_epochs(epochs, step.batch_size)
+        self._extra_samples += self._count_samples_in(epochs, step.batch_size)
         settings.setdefault("objective", None)
         settings |= {"lr": step.lr, "round": self.round, "keep_optimizer": self.keep_optimizer, "memory": memory}
         size, seed = step.batch_size, self.seed("personal", self.round)

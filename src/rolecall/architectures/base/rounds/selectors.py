@@ -146,7 +146,8 @@ class TrainingTimeProber(rc.Extension):
         began_s = anyio.current_time()
         size = resolve_batch_size(self.data, getattr(self, "batch_size", None) or DEFAULT_BATCH_SIZE)
         count = getattr(self, "_given_local_steps", None)
-        settings: dict[str, Any] = {"steps": count and range(count), "seed": self.seed("probe"), "objective": []}
+        steps = None if count is None else range(count)
+        settings: dict[str, Any] = {"steps": steps, "seed": self.seed("probe"), "objective": []}
         await train_locally(self, self.model, self.model.parameters(), self.data, batch_size=size, **settings)
         return anyio.current_time() - began_s
 
@@ -179,7 +180,7 @@ class FastestSelector(_ShareSelector):
             replies = await answered(self, patient.call(TrainingTimeProber.probe))
             self.seconds.update({client: replies.get(client, float("inf")) for client in new})
             if (timed := sum(math.isfinite(self.seconds[who]) for who in clients)) < self.count(clients):
-                text = "only %d of %d clients have finished their probe, so others are selected by name. %s."
+                text = "only %d of %d clients have finished their probe, so untimed clients are selected too. %s."
                 self.logger.warning(text, timed, len(clients), "Raise the selector's deadline_s if they were late")
         return self._choose_lowest(clients, lambda client: self.seconds[client])
 

@@ -181,7 +181,7 @@ class Trainer(Learner, LocalTester):
     _layer_steps: Mapping[str, int] = {}
     _samples_read: int | None = None
     _extra_samples = 0
-    """Those that the round has read for a model that stays on the client."""
+    """The samples of this round that have trained a model which stays on the client."""
     _given_local_steps: int | None = None
 
     epochs: int = options.EPOCHS
@@ -221,7 +221,7 @@ class Trainer(Learner, LocalTester):
         await self.report(round, samples + self._extra_samples, update.loss, began_s, update.metrics)
         return update
 
-    def _count_epochs(self, epochs: int, batch_size: int) -> int:
+    def _count_samples_in(self, epochs: int, batch_size: int) -> int:
         """Return how many samples some epochs read."""
         return epochs * count_samples(self.model, self.data, batch_size).epoch
 
@@ -271,7 +271,7 @@ class Trainer(Learner, LocalTester):
             also=self.extra_objective,
         )
         self.steps_made, self._layer_steps = found.steps, found.layer_steps
-        read = self._count_epochs(step.epochs, step.batch_size) if count is None else found.update.samples
+        read = self._count_samples_in(step.epochs, step.batch_size) if count is None else found.update.samples
         self._samples_read = (self._samples_read or 0) + read
         if count is None:
             return found
@@ -387,7 +387,7 @@ class PlannedTrainer(Trainer, takes="keep_optimizer"):
                 update = await self.fitted(params, step, seed=self.seed(purpose, round))
                 params = update.params
                 loss = math.nan if update.loss is None else update.loss
-                results.append(learn.StepResult(loss, self._count_epochs(step.epochs, step.batch_size)))
+                results.append(learn.StepResult(loss, self._count_samples_in(step.epochs, step.batch_size)))
         if update is None:
             raise rc.Refused(f"{self.id} reached the end of its training plan before round {round}.")
         samples = sum(result.samples for result in results)
