@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from typing import Final, NamedTuple
+from statistics import fmean
+from typing import Any, Final, NamedTuple
 
 from rolecall.core.errors import ConfigError, nearest
 
@@ -28,6 +29,9 @@ RUN_MODEL: Final = "is_run_model"
 
 Logged as False with scores that do not rank the run's rounds, and are therefore never the default main metric.
 """
+
+HELD_OUT: Final = "held_out_samples"
+"""Logged by a peer with its `client_` scores, as their weight in the mean over peers."""
 
 NO_PROGRESS: Final = "no_progress"
 """Logged, with the reason, at the end of a peer's routine that has never mixed its model."""
@@ -57,6 +61,17 @@ def suggest_metric(name: str, known: Collection[str]) -> str:
 def group_of(role: str, values: Mapping[str, object]) -> str:
     """Return the name under which a role's metrics are averaged with those of other roles."""
     return str(role) if values.get(RUN_MODEL) else role.rpartition("/")[2]
+
+
+def weight_of(name: str, values: Mapping[str, object]) -> float:
+    """Return the weight of a role's value of a metric in the mean over roles, given what was logged with it."""
+    samples = values.get(HELD_OUT) if name.startswith("client_") else None
+    return samples if isinstance(samples, int | float) and 0 < samples < math.inf else 1
+
+
+def average_metric(name: str, logged: Collection[Mapping[str, Any]]) -> float:
+    """Return the mean of a metric over what several roles have logged."""
+    return fmean([values[name] for values in logged], [weight_of(name, values) for values in logged])
 
 
 class MainMetric(NamedTuple):

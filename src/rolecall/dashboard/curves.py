@@ -18,7 +18,7 @@ from statistics import fmean
 import msgspec
 
 from rolecall.core.records import Metric
-from rolecall.core.scores import RUN_MODEL, group_of, rank_metric
+from rolecall.core.scores import RUN_MODEL, group_of, rank_metric, weight_of
 from rolecall.observe.curve import CLOCKS, clock_of
 
 MAX_POINTS = 600
@@ -41,7 +41,7 @@ class PlottedCurve(msgspec.Struct):
 class _Point:
     time_s: float = 0.0
     total: float = 0.0
-    count: int = 0
+    count: float = 0
     low: float = math.inf
     high: float = -math.inf
     is_finite: bool = True
@@ -58,7 +58,7 @@ class _Track:
     not_finite: int = 0
     is_secondary: bool = False
 
-    def add(self, metric: Metric, x: float, value: float) -> None:
+    def add(self, metric: Metric, x: float, value: float, weight: float) -> None:
         self.roles.add(metric.role)
         point = self.points.get(x)
         if point is None:
@@ -68,8 +68,8 @@ class _Track:
             self.not_finite += 1
             point.is_finite = False  # the mean of the others would hide that one role has diverged
             return
-        point.total += value
-        point.count += 1
+        point.total += value * weight
+        point.count += weight
         point.low = min(point.low, value)
         point.high = max(point.high, value)
 
@@ -102,7 +102,7 @@ class CurveIndex:
             tracks = self._tracks.setdefault(name, {})
             if key not in tracks:
                 tracks[key] = _Track(*key)
-            tracks[key].add(metric, x, value)
+            tracks[key].add(metric, x, value, weight_of(name, metric.values))
             tracks[key].is_secondary |= metric.values.get(RUN_MODEL) is False
 
     def names(self, main_metric: str | None = None) -> list[str]:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -20,7 +19,7 @@ from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, Record, RoleFailure
-from rolecall.core.scores import SCORED_METRICS, group_of, suggest_metric
+from rolecall.core.scores import SCORED_METRICS, average_metric, group_of, suggest_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
 from rolecall.engines.node.models import own_model
@@ -102,10 +101,10 @@ class History(msgspec.Struct, kw_only=True):
         logged = self._logged(role, name)
         if dropped := self._find_dropped(logged):
             logged = [m for m in logged if m.role not in dropped]
-        found = {m.role: m.values[name] for m in logged}
-        numbers = [value for value in found.values() if not isinstance(value, str)]
+        found = {m.role: m.values for m in logged}.values()
+        numbers = [values[name] for values in found if not isinstance(values[name], str)]
         if len(set(numbers)) > 1 and len(numbers) == len(found):
-            return fmean(numbers)
+            return average_metric(name, found)
         return logged[-1].values[name] if logged else None
 
     def _find_dropped(self, logged: Sequence[Metric]) -> set[RoleId]:
@@ -153,13 +152,12 @@ class History(msgspec.Struct, kw_only=True):
         if not found:
             cure = f"Log both in one call, self.log({over}=..., {name}=...), or read it from `history.metrics`"
             raise CallerError(f"history.curve: {name!r} was never logged together with {over!r}. {cure}.")
-        points = [(float(values[over]), float(values[name])) for values in both]
         if len({m.role for m in found}) == 1:
-            return points
-        by_x: dict[float, list[float]] = {}
-        for x, y in points:
-            by_x.setdefault(x, []).append(y)
-        return [(x, fmean(by_x[x])) for x in sorted(by_x)]
+            return [(float(values[over]), float(values[name])) for values in both]
+        by_x: dict[float, list[Mapping[str, Any]]] = {}
+        for values in both:
+            by_x.setdefault(float(values[over]), []).append(values)
+        return [(x, average_metric(name, by_x[x])) for x in sorted(by_x)]
 
     def records(self) -> list[dict[str, Any]]:
         """Return a dict for each metric, for `pandas.DataFrame`.
@@ -193,13 +191,13 @@ class History(msgspec.Struct, kw_only=True):
             return self.curve(name, name, role) if name != over else []  # raises what is wrong with the name
         chosen = set(map(id, found))
         has_several = len({metric.role for metric in found}) > 1
-        groups: dict[object, list[tuple[float, float]]] = {}
+        groups: dict[object, list[tuple[float, Metric]]] = {}
         for index, (metric, costs) in enumerate(zip(self.metrics, self._costs(), strict=True)):
             if id(metric) in chosen:
                 moment = ("round", metric.values["round"]) if "round" in metric.values else costs[over]
                 key = moment if has_several else index
-                groups.setdefault(key, []).append((float(costs[over]), float(metric.values[name])))
-        points = [(group[-1][0], fmean(y for _, y in group)) for group in groups.values()]
+                groups.setdefault(key, []).append((float(costs[over]), metric))
+        points = [(group[-1][0], average_metric(name, [m.values for _, m in group])) for group in groups.values()]
         return sorted(points, key=lambda point: point[0])
 
     def _logged(self, role: str | None, *names: str) -> list[Metric]:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, BinaryIO, TypeGuard
 from rolecall.core.ids import RoleId
 from rolecall.core.imports import require_package
 from rolecall.core.records import Metric, Record
-from rolecall.core.scores import RUN_MODEL, SCORED_METRICS, UNRANKED, group_of, rank_metric
+from rolecall.core.scores import HELD_OUT, RUN_MODEL, SCORED_METRICS, UNRANKED, group_of, rank_metric, weight_of
 from rolecall.observe.events import printable
 
 if TYPE_CHECKING:
@@ -48,20 +48,20 @@ class _Track:
     def __init__(self, clock: str) -> None:
         self.clock = clock
         self.roles: set[RoleId] = set()
-        self.sums: dict[float, tuple[float, int]] = {}
+        self.sums: dict[float, tuple[float, float]] = {}
         self.has_number = False
         """Whether anything but NaN was logged."""
         self._seen = 0
         self._stride = 1
         self._newest = 0.0
 
-    def add(self, role: RoleId, x: float, value: float) -> None:
+    def add(self, role: RoleId, x: float, value: float, weight: float) -> None:
         self.roles.add(role)
         self.has_number |= not math.isnan(value)
         if x not in self.sums:
             self._make_room(x)
         total, count = self.sums.get(x, (0.0, 0))
-        self.sums[x] = (total + value, count + 1)
+        self.sums[x] = (total + value * weight, count + weight)
 
     def _make_room(self, x: float) -> None:
         if self._seen and (self._seen - 1) % self._stride:
@@ -94,12 +94,12 @@ class Series:
         x = float(record.time_s if clock == "time_s" else record.values[clock])
         kind = group_of(record.role, record.values)
         for name, value in record.values.items():
-            if name not in CLOCKS and _is_number(value):
+            if name not in CLOCKS and name != HELD_OUT and _is_number(value):
                 track = self._tracks.setdefault((kind, name), _Track(clock))
                 if record.values.get(RUN_MODEL) is False:
                     self._secondary[name] = track
                 if track.clock == clock:
-                    track.add(record.role, x, float(value))
+                    track.add(record.role, x, float(value), weight_of(name, record.values))
         key = self._primary_key()
         return x if key and key[0] == kind and key[1] in record.values else None
 

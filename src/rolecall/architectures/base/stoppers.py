@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from statistics import fmean
 from typing import Final
 
 import anyio
@@ -17,6 +16,7 @@ from rolecall.architectures.base.rounds.coordinators import FederationState, Rou
 from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.architectures.base.training.testers import PeriodicTests
 from rolecall.core.records import Loggable
+from rolecall.core.scores import average_metric
 from rolecall.core.tensors import Tensors
 from rolecall.learn import EarlyStopping
 from rolecall.learn.metrics import as_number
@@ -212,5 +212,5 @@ class PeerEarlyStopper(_Stopper, Replica):
 def _mean_values(tests: list[dict[str, float]]) -> dict[str, float]:
     """Return the mean of each metric over the nodes that have a finite value of it; NaN where none has."""
     names = {name for values in tests for name in values}
-    finite = {name: [values[name] for values in tests if math.isfinite(values.get(name, math.nan))] for name in names}
-    return {name: fmean(found) if found else math.nan for name, found in finite.items()}
+    finite = {name: [values for values in tests if math.isfinite(values.get(name, math.nan))] for name in names}
+    return {name: average_metric(name, found) if found else math.nan for name, found in finite.items()}

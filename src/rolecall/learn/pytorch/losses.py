@@ -182,10 +182,12 @@ class Classes(Criterion):
 
     def counted(self, outputs: Any, targets: Any, samples: int) -> float:
         weights = _option(self._function, "weight")
-        if weights is None:
-            return int((targets != self._ignored).sum())
-        outputs, targets = self.fitted(scores(outputs), targets)
-        return samples if outputs.shape == targets.shape else weights[targets[targets != self._ignored]].sum().item()
+        if weights is not None or self.is_sum:
+            outputs, targets = self.fitted(scores(outputs), targets)
+            if outputs.shape == targets.shape:  # probabilities
+                return samples
+        known = targets != self._ignored
+        return int(known.sum()) if weights is None else weights[targets[known]].sum().item()
 
     def _hits(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         outputs, targets = self.fitted(outputs, targets)

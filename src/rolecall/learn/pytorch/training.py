@@ -358,7 +358,8 @@ def score(
 
     def add(inputs: Inputs, outputs: Any, targets: Any, samples: int) -> None:
         of_batch = loss.for_batch(inputs, targets)
-        losses.add(of_batch(outputs, targets).item(), of_batch.counted(outputs, targets, samples))
+        value, counted = of_batch(outputs, targets).item(), of_batch.counted(outputs, targets, samples)
+        losses.add(value / counted if loss.is_sum and counted else value, counted)
         found = of_batch.hits(outputs, targets)
         hits.add(found.cpu().to(torch.float64).mean().item(), found.numel())  # Apple's GPUs have no float64
         measurement.add(outputs, targets, of_batch)

@@ -66,7 +66,7 @@ class CyclicSelector(_ShareSelector):
         due, first, who = self._next
         if due != round:
             first = (round - 1) * count
-        elif clients[first % len(clients)] != who and who in clients:
+        elif who is not None and clients[first % len(clients)] != who and who in clients:
             first = clients.index(who)
         after = (first + count) % len(clients)
         self._next = round + 1, after, clients[after]

@@ -20,7 +20,7 @@ from rolecall.architectures.base.training.trainers import GradientTrainer, Local
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.groups import Within
 from rolecall.core.options import check_values
-from rolecall.core.scores import add_prefixed
+from rolecall.core.scores import HELD_OUT, add_prefixed
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
@@ -256,7 +256,7 @@ class HeldOutTester(RoundHooks):
                 score = await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)
                 undefined = odd_metrics(score)  # one NaN would make the mean over the nodes NaN
                 values = {f"client_{name}": value for name, value in numbers(score).items() if name not in undefined}
-                self.log(**values, round=round)
+                self.log(**values, **{HELD_OUT: score.samples}, round=round)
             else:
                 warn_once(self, None, "its held-out data is not used for testing: the model has no method `evaluate`")
         await super().after_round(round, params)
