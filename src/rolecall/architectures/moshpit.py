@@ -44,6 +44,7 @@ class MoshpitWorker(CatchUpPeer):
     grid_peers: rc.Group[MoshpitWorker] = rc.many("members")
     planned_peers: list[rc.RoleId] | None = rc.element(optional=True)
     """All peers of the application, including those absent at the start, so that every peer builds the same grid."""
+    _is_downloading = False
 
     deadline_s: float | None = 30.0
     group_size: int = rc.option(4, "the side M of the grid, which gets as many dimensions d as it needs", minimum=2)
@@ -73,6 +74,13 @@ class MoshpitWorker(CatchUpPeer):
             self.enter_group(step)  # the grid moves on
         await super().skip_round()
 
+    async def download_model(self, source: rc.RoleId) -> Tensors | None:
+        self._is_downloading = True
+        try:
+            return await super().download_model(source)
+        finally:
+            self._is_downloading = False
+
     async def agree_on_skipping(self, model_round: int) -> int:
         # A group that is still in an earlier round would wait for this peer until the deadline, or forever.
         others = self.grid_peers.others.within(quorum=0, deadline_s=self.deadline_s)
@@ -81,7 +89,9 @@ class MoshpitWorker(CatchUpPeer):
 
     @rc.service(concurrent=True, allow="members")
     async def tell_round(self) -> int | None:
-        """Return how many rounds this peer has finished or will skip; None if it is too slow to be waited for."""
+        """Return how many rounds this peer has finished or will skip; None if it is too far behind to be waited for."""
+        if self._is_downloading or any(finished > self.model_round + 1 for finished in self._absences.ahead.values()):
+            return None
         return None if self._was_late and self.deadline_s is not None else self.model_round
 
     def enter_group(self, step: int) -> list[rc.RoleId]:

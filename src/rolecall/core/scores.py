@@ -30,8 +30,8 @@ RUN_MODEL: Final = "is_run_model"
 Logged as False with scores that do not rank the run's rounds, and are therefore never the default main metric.
 """
 
-HELD_OUT: Final = "held_out_samples"
-"""Logged by a peer with its `client_` scores, as their weight in the mean over peers."""
+HELD_OUT: Final = ("held_out_samples", "held_out_labels")
+"""Logged by a peer with its `client_` scores, as their weights in the mean over peers; see `Score.labels`."""
 
 NO_PROGRESS: Final = "no_progress"
 """Logged, with the reason, at the end of a peer's routine that has never mixed its model."""
@@ -65,8 +65,11 @@ def group_of(role: str, values: Mapping[str, object]) -> str:
 
 def weight_of(name: str, values: Mapping[str, object]) -> float:
     """Return the weight of a role's value of a metric in the mean over roles, given what was logged with it."""
-    samples = values.get(HELD_OUT) if name.startswith("client_") else None
-    return samples if isinstance(samples, int | float) and 0 < samples < math.inf else 1
+    if not name.startswith("client_"):
+        return 1
+    samples, labels = map(values.get, HELD_OUT)
+    weight = labels if labels and name.removeprefix("client_") in MEASURES else samples
+    return weight if isinstance(weight, int | float) and 0 < weight < math.inf else 1
 
 
 def average_metric(name: str, logged: Collection[Mapping[str, Any]]) -> float:

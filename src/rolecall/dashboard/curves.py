@@ -18,7 +18,7 @@ from statistics import fmean
 import msgspec
 
 from rolecall.core.records import Metric
-from rolecall.core.scores import RUN_MODEL, group_of, rank_metric, weight_of
+from rolecall.core.scores import HELD_OUT, RUN_MODEL, group_of, rank_metric, weight_of
 from rolecall.observe.curve import CLOCKS, clock_of
 
 MAX_POINTS = 600
@@ -97,7 +97,7 @@ class CurveIndex:
         if isinstance(trained := metric.values.get("trained"), int) and 0 < trained < _LARGEST:
             self._trained[metric.time_s] += trained
         for name, value in metric.values.items():
-            if name in CLOCKS or isinstance(value, bool) or not isinstance(value, int | float):
+            if name in CLOCKS or name in HELD_OUT or isinstance(value, bool) or not isinstance(value, int | float):
                 continue
             tracks = self._tracks.setdefault(name, {})
             if key not in tracks:

@@ -94,7 +94,7 @@ class Series:
         x = float(record.time_s if clock == "time_s" else record.values[clock])
         kind = group_of(record.role, record.values)
         for name, value in record.values.items():
-            if name not in CLOCKS and name != HELD_OUT and _is_number(value):
+            if name not in CLOCKS and name not in HELD_OUT and _is_number(value):
                 track = self._tracks.setdefault((kind, name), _Track(clock))
                 if record.values.get(RUN_MODEL) is False:
                     self._secondary[name] = track

@@ -264,3 +264,15 @@ def test_lost_peer_that_cannot_catch_up_keeps_the_last_complete_checkpoint(tmp_p
     history, saved = crash_with_checkpoints(app, {"node3": 6}, tmp_path, monkeypatch, every=4)
     assert saved == [4] and rc.Tensors.load(tmp_path / "model.safetensors") == history.final
     assert rc.run_sync(app, engine="sim", resume=tmp_path).resumed_round == 4
+
+
+@pytest.mark.parametrize("network", ["lan", "wan"])
+@pytest.mark.parametrize("lost", [(), ("node2", "node3")])
+def test_moshpit_peers_that_are_behind_do_not_hold_each_other_back(lost, network, tmp_path, monkeypatch):
+    def make(clients):
+        return rc.with_policy(build(moshpit, clients=clients, rounds=8, network=network), "continue")
+
+    history, _ = crash_with_checkpoints(make(4), dict.fromkeys(lost, 3), tmp_path, monkeypatch, every=2)
+    resumed = rc.run_sync(make(4 if lost else 7), engine="sim", resume=tmp_path)
+    assert resumed.final == history.final and resumed.last("left_out") == history.last("left_out")
+    assert resumed.metrics[-1].time_s < history.metrics[-1].time_s + 10

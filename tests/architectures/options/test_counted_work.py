@@ -150,4 +150,15 @@ def test_own_loop_that_ignores_the_epochs_warns(epochs, passes, reads_again, war
         return {"batches": len(list(loader))} if reads_again else None
 
     run(fedavg, [make_data(64)], TorchModel(Counting, train=train), epochs=epochs)
-    assert (f"makes {passes} passes over its loader, and context.epochs is {epochs}" in caplog.text) == warns
+    assert (f"over its loader is {passes}, and context.epochs is {epochs}" in caplog.text) == warns
+
+
+def test_own_loop_may_keep_the_batches_for_all_epochs(caplog):
+    def train(net, loader, context):
+        optimizer = torch.optim.SGD(net.parameters(), lr=context.lr)
+        for x, y in list(loader) * context.epochs:
+            nn.functional.cross_entropy(net(x), y).backward()
+            optimizer.step()
+
+    history = run(fedavg, [make_data(64)], TorchModel(Counting, train=train), epochs=2)
+    assert count_samples(history) == sum(SEEN) and "context.epochs" not in caplog.text

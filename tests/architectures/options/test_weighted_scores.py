@@ -64,3 +64,16 @@ def test_easgd_says_that_held_out_scores_are_not_those_of_its_model(caplog):
     assert not caplog.text
     easgd.app(nn.Linear(4, 3), PAIRS)
     assert "the center is not tested" in caplog.text
+
+
+def test_mean_over_peers_is_weighted_by_the_labels_of_padded_sequences():
+    def make_sequences(count, length, shift):
+        x = torch.randint(5, (count, 20), generator=torch.Generator().manual_seed(count))
+        y = (x + shift) % 5
+        y[:, length:] = -100
+        return TensorDataset(x, y)
+
+    held_out = [make_sequences(10, 20, shift=0), make_sequences(40, 2, shift=1)]
+    pairs = [(make_sequences(64, 20, shift=0), each) for each in held_out]
+    app = allreduce.app(lambda: nn.Embedding(5, 5), pairs, rounds=40, lr=1.0, test_every=40)
+    assert rc.run_sync(app, engine="sim", seed=1).last("client_accuracy") == pytest.approx(200 / 280)

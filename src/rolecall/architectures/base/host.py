@@ -52,8 +52,9 @@ def warn_of_lost_state(role: rc.Role, has_state: object) -> None:
 
 
 def is_newcomer(role: rc.Role) -> bool:
-    """Return whether the node of a role has joined while others were at work."""
-    return bool(_get_host(role).node.is_newcomer)
+    """Return whether a role has joined with its node while others were at work, rather than migrated there."""
+    host = _get_host(role)
+    return bool(host.node.is_newcomer and not host.arrived)
 
 
 def resume_optimizer(role: rc.Role, kept: Any, state: OptimizerState) -> OptimizerState:

@@ -71,10 +71,11 @@ def make_loader(
 
 
 def warn_of_other_epochs(loader: DataLoader[Any], epochs: int, steps: int) -> None:
-    """Warn if a function has trained for other epochs than are counted; a pass without steps may be a test."""
+    """Warn if both the passes and the steps of a function contradict the epochs; it may keep batches, or test."""
     passes = loader.sampler.passes if isinstance(loader.sampler, EpochSampler) else 0
-    if 0 < passes < epochs or (passes > epochs and steps > epochs * len(loader)):
-        problem = f"train= makes {passes} passes over its loader, and context.epochs is {epochs}"
+    expected = epochs * len(loader)
+    if (0 < passes < epochs and steps == passes * len(loader)) or (passes > epochs and steps > expected):
+        problem = f"the number of passes of train= over its loader is {passes}, and context.epochs is {epochs}"
         warn_once(f"TorchModel: {problem}. Samples and simulated time follow the latter, so loop over it.")
 
 

@@ -83,6 +83,7 @@ class RejoiningReplica(Replica):
     shares_optimizer: ClassVar[bool] = False
     """Whether all replicas take identical steps, so that the optimizer state is downloaded with the model."""
     _changed: anyio.Event | None = None
+    _has_greeted = False
 
     # ------------------------------------------------------------------------------------------- the one that is behind
 
@@ -92,7 +93,8 @@ class RejoiningReplica(Replica):
         A replica that is cut off from most of its peers first waits while its node tries to reconnect.
         """
         absences = self._absences
-        if not self.model_round and is_newcomer(self):  # their greetings would come after it has sent its initial model
+        if not (self._has_greeted and self.model_round) and is_newcomer(self):
+            self._has_greeted = True  # their greetings would come after it has begun an old round
             others = self.peer_replicas.others.within(quorum=0, deadline_s=GREETING_WAIT_S, late="ignore")
             call = others.call_each(lambda who: RejoiningReplica.answer_greeting.bind(self._make_greeting(who)))
             for who, greeting in (await call).items():

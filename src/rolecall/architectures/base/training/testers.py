@@ -256,7 +256,8 @@ class HeldOutTester(RoundHooks):
                 score = await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)
                 undefined = odd_metrics(score)  # one NaN would make the mean over the nodes NaN
                 values = {f"client_{name}": value for name, value in numbers(score).items() if name not in undefined}
-                self.log(**values, **{HELD_OUT: score.samples}, round=round)
+                counts = zip(HELD_OUT, (score.samples, score.labels), strict=True)
+                self.log(**values, **{name: count for name, count in counts if count}, round=round)
             else:
                 warn_once(self, None, "its held-out data is not used for testing: the model has no method `evaluate`")
         await super().after_round(round, params)
