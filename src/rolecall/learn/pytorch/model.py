@@ -540,7 +540,7 @@ class TorchModel:
             loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first)
             with stream.drawing(), pool_channels_last(self._channels_last):
                 found = trained_by(function, lent, loader, context, steering)
-            if self._train is not None and not isinstance(steps, int):
+            if self._train is not None and context.client and not isinstance(steps, int):  # only runs count samples
                 warn_of_other_epochs(loader, context.epochs, steering.steps)
             steering.finish()
             if self._train is not None and isinstance(steps, range) and steering.has_state:
