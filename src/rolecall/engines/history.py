@@ -228,8 +228,10 @@ def _some(names: Sequence[str]) -> str:
     return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 
-def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float) -> History:
-    """Return the history of a run from its result and the metrics that were logged."""
+def history_of(
+    app: App, result: RunResult, metrics: list[Metric], wall_s: float, sent_bytes: Sequence[int] = ()
+) -> History:
+    """Return the history of a run from its result and its metrics; `sent_bytes` is kept if each metric has a count."""
     hashed = hashlib.blake2b(digest_size=16)
     for role in sorted(result.digests):
         for digest in result.digests[role]:
@@ -252,6 +254,7 @@ def history_of(app: App, result: RunResult, metrics: list[Metric], wall_s: float
         best_round=result.best_round,
         digest=hashed.hexdigest() if any(result.digests.values()) else "",
         wall_s=wall_s,
+        sent_bytes=list(sent_bytes) if len(sent_bytes) == len(metrics) > 0 else None,
         lost_nodes=dict(result.lost_nodes),
         failures=list(result.failures),
         preprocessing=preprocessing,

@@ -323,9 +323,8 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         metrics.sort(key=lambda metric: metric.time_s)  # nodes in other processes report late
         kept = state.checkpoints
         earlier = [] if kept is None else kept.earlier_metrics
-        made = history_of(state.app, result, [*earlier, *continue_time(metrics, earlier)], time.perf_counter() - began)
-        if len(state.sent_bytes) == len(made.metrics) > 0:
-            made.sent_bytes = state.sent_bytes
+        logged = [*earlier, *continue_time(metrics, earlier)]
+        made = history_of(state.app, result, logged, time.perf_counter() - began, state.sent_bytes)
         if kept is not None and kept.resumed is not None:
             made.resumed_round = kept.resumed.round
         return made

@@ -203,10 +203,7 @@ class Simulation:
         return failure
 
     def _make_history(self, result: RunResult) -> History:
-        history = history_of(self._deployed.app, result, list(self.metrics), 0.0)
-        if len(self._run.sent_bytes) == len(history.metrics) > 0:
-            history.sent_bytes = list(self._run.sent_bytes)
-        return history
+        return history_of(self._deployed.app, result, list(self.metrics), 0.0, self._run.sent_bytes)
 
     def _violated(self, error: Exception) -> None:
         if self._violation is None:

@@ -57,7 +57,7 @@ class CyclicSelector(_ShareSelector):
     """Selects a fraction of the clients in round-robin order, so that all train equally often."""
 
     _next: tuple[int, int, rc.RoleId | None] = (0, 0, None)
-    """The next round, and the position and the client whose turn it then is; others may have come or gone by then."""
+    """The next round, with the index and the id of its first client. The id finds it if the list has changed."""
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
