@@ -216,10 +216,7 @@ class Replica(RoundHooks, Worker):
             found = await train_locally(
                 self, self.model, params, data, **self._batch_settings(data, round), **kept, **extent
             )
-        read = found.update.samples  # after epochs, that is the size of the data
-        if "epochs" in extent:
-            read = extent["epochs"] * count_samples(self.model, data, self.batch_size).epoch
-        self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS, samples=read))
+        self.unreported.append(msgspec.structs.replace(found.update, params=NO_TENSORS, samples=found.samples_read))
         what = f"{self.id}: the model after the steps of round {round + 1}"
         try:
             trained = await merging(self, params, require_finite, found.update.params, what, found.memory)

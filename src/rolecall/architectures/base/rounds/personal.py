@@ -40,13 +40,14 @@ class PersonalTrainer(Trainer):
         self, params: Tensors, step: PlanStep, epochs: int, memory: Tensors | None, **settings: Any
     ) -> Trained:
         """Train what stays on the client, without the user's objective; the samples count as work of this round."""
-        self._extra_samples += self._count_samples_in(epochs, step.batch_size)
         settings.setdefault("objective", None)
         settings |= {"lr": step.lr, "round": self.round, "keep_optimizer": self.keep_optimizer, "memory": memory}
         size, seed = step.batch_size, self.seed("personal", self.round)
-        return await train_locally(
+        found = await train_locally(
             self, self.model, params, self.data, epochs=epochs, batch_size=size, seed=seed, **settings
         )
+        self._extra_samples += found.samples_read
+        return found
 
     async def keep(self, params: Tensors, memory: Tensors | None = None) -> None:
         """Store the client's own model, unless training has diverged, which would spoil all later rounds."""

@@ -20,7 +20,6 @@ from rolecall.architectures.base.server.links import Push as Push
 from rolecall.architectures.base.training.local import (
     compute_gradient,
     copy_states,
-    count_samples,
     may_keep_memory,
     require_objectives_used,
     restore_states,
@@ -148,14 +147,13 @@ class PushWorker(Worker, LocalTester, ServerLink):
             require_kept_optimizer(self.model)
         began_s = anyio.current_time()
         data = self.data if data is None else data
-        epochs = job.epochs or self.epochs
         steps = job.local_steps or (None if job.epochs else self.local_steps)
         found = await train_locally(
             self,
             self.model,
             params,
             data,
-            epochs=epochs,
+            epochs=job.epochs or self.epochs,
             steps=range(job.clock * steps, (job.clock + 1) * steps) if steps else None,
             batch_size=self._batch_size(job),
             lr=learn.lr_at(self.lr, job.round),
@@ -168,8 +166,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
         if await may_keep_memory(self, found, job.round):
             self.training.memory = found.memory or None
         update = found.update
-        samples = update.samples if steps else epochs * count_samples(self.model, data, self._batch_size(job)).epoch
-        await self.report(job.round, samples, update.loss, began_s, update.metrics)
+        await self.report(job.round, found.samples_read, update.loss, began_s, update.metrics)
         return structs.replace(update, samples=len(data)) if steps else update  # its weight in a mean, as with epochs
 
     def personal(self, params: Tensors) -> Tensors:

@@ -103,6 +103,12 @@ def count_samples(model: object, data: learn.Dataset, batch_size: int) -> Sample
     return SampleCounts(min(size, len(data)), len(data)) if count is None else SampleCounts(*count(data, size))
 
 
+class LocallyTrained(learn.Trained, frozen=True):
+    """A result of training, and how many samples it has read; after epochs, `update.samples` is the data's size."""
+
+    samples_read: int = 0
+
+
 async def train_locally(
     role: rc.Role,
     model: learn.Parametric,
@@ -114,7 +120,7 @@ async def train_locally(
     steps: range | None = None,
     also: learn.Objective | None = None,
     **settings: Any,
-) -> learn.Trained:
+) -> LocallyTrained:
     """Train in a worker thread, for `epochs` or on the batches `steps`; `settings` are those of `learn.train`.
 
     The role's objectives apply, and after them `also`, unless `settings` has an `objective`.
@@ -127,7 +133,8 @@ async def train_locally(
     train = training(model, params, data, epochs=epochs, steps=steps, batch_size=batch_size, **settings)
     found = await role.compute(train, cost=rc.Batches(samples, size))
     warn_of_lost_state(role, found.memory or getattr(role, "has_personal_model", False))
-    return found
+    read = samples if steps is None else found.update.samples  # the last batch of an epoch can be short
+    return LocallyTrained(found.update, found.memory, found.steps, found.layer_steps, read)
 
 
 async def may_keep_memory(role: rc.Role, found: learn.Trained, round: int) -> bool:

@@ -221,10 +221,6 @@ class Trainer(Learner, LocalTester):
         await self.report(round, samples + self._extra_samples, update.loss, began_s, update.metrics)
         return update
 
-    def _count_samples_in(self, epochs: int, batch_size: int) -> int:
-        """Return how many samples some epochs read."""
-        return epochs * count_samples(self.model, self.data, batch_size).epoch
-
     def _require_own_local_steps(self) -> None:
         if constructor_options(type(self)).get("local_steps") == constructor_options(Trainer)["local_steps"]:
             hint = "Call super().fitted(), or declare the option local_steps in the class and apply it"
@@ -271,8 +267,7 @@ class Trainer(Learner, LocalTester):
             also=self.extra_objective,
         )
         self.steps_made, self._layer_steps = found.steps, found.layer_steps
-        read = self._count_samples_in(step.epochs, step.batch_size) if count is None else found.update.samples
-        self._samples_read = (self._samples_read or 0) + read
+        self._samples_read = (self._samples_read or 0) + found.samples_read
         if count is None:
             return found
         update = msgspec.structs.replace(found.update, samples=len(self.data))  # its weight in a mean, as with epochs
@@ -387,7 +382,8 @@ class PlannedTrainer(Trainer, takes="keep_optimizer"):
                 update = await self.fitted(params, step, seed=self.seed(purpose, round))
                 params = update.params
                 loss = math.nan if update.loss is None else update.loss
-                results.append(learn.StepResult(loss, self._count_samples_in(step.epochs, step.batch_size)))
+                read = step.epochs * count_samples(self.model, self.data, step.batch_size).epoch
+                results.append(learn.StepResult(loss, read))
         if update is None:
             raise rc.Refused(f"{self.id} reached the end of its training plan before round {round}.")
         samples = sum(result.samples for result in results)
