@@ -107,7 +107,7 @@ class Comparison:
         sample standard deviation of the main metric, and `best` the mean of each run's best value. With a target,
         `reached` counts the runs that have reached it, and `time_s_to_target`, `bytes_to_target`, `messages_to_target`
         and `samples_to_target` are the means at their first such point; they are None unless all seeds reached it.
-        If any run has differential privacy, all rows have `epsilon`, which is None for those without.
+        If any run has differential privacy, all rows have `epsilon`: its seeds' highest, or None for those without.
         If any lacks a shared `secure` or `privacy`, all have `unprotected`, which names what is missing or is empty.
         """
         target = self.target if target is None else target
@@ -308,7 +308,8 @@ def _summarize(
         **{name: _mean([final.scores.get(name) for final in finals]) for name in metrics},
     }
     if is_private:
-        row["epsilon"] = _mean([final.epsilon for final in finals])
+        spent = [final.epsilon for final in finals if final.epsilon is not None]
+        row["epsilon"] = max(spent) if spent and len(spent) == len(finals) else None
     if target is not None:
         reached = [run.reach(target) for run in all_runs]
         row["reached"] = sum(point is not None for point in reached)

@@ -126,6 +126,9 @@ class Ledger:
             account.require_composable(release)
             lost = [(id, each.count) for id, each in self._lost.items() if each.role in (role, _ANY_ROLE)]
             if lost_rounds and role not in self._started:
+                if any("-lost-" in id and each.count == lost_rounds for id, each in self._releases.items()):
+                    text = "privacy: lost_rounds=%d is added again. If these are the same rounds, %s."
+                    logger.warning(text, lost_rounds, "give privacy= without it, since --resume keeps earlier options")
                 lost.append((f"{self._run}-lost-{len(self._started)}", lost_rounds))
             self._started.add(role)
             self.merge([(id, account.estimate_lost(count, release)) for id, count in lost])

@@ -20,11 +20,12 @@ from rolecall.architectures.base.privacy.site_rules import find_violation
 from rolecall.architectures.base.privacy.spending import BudgetSpent, PrivacySpender
 from rolecall.architectures.base.rounds.coordinators import Collected, Coordinator
 from rolecall.architectures.base.rounds.selectors import ClientSelector, RandomSelector
-from rolecall.architectures.base.tolerance import Sent, answered, ask_optional
+from rolecall.architectures.base.tolerance import Sent, answered, ask_optional, overrides
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
 from rolecall.architectures.base.transforming import keeps_state
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.privacy_account import NoisyRounds, PrivacyRelease
+from rolecall.core.randomness import is_packaged
 from rolecall.core.signatures import Signature
 from rolecall.core.site_policy import SitePolicy, get_site_policy
 from rolecall.core.tensors import Tensors
@@ -79,7 +80,8 @@ class SecretSampling(rc.Extension, ClientSelector):
         if not isinstance(self.privacy, CentralDP) or selecting[:2] != [SecretSampling, RandomSelector]:
             return None
         own = cast(RandomSelector, self)
-        expected = own.fraction * len(clients) if self.privacy.sampling == "poisson" else own.count(clients)
+        is_whole = self.privacy.sampling == "fixed" or overrides(self, RandomSelector, ["count"])
+        expected = min(len(clients), own.count(clients)) if is_whole else own.fraction * len(clients)
         return ClientSampling(self.privacy.sampling, len(clients), float(expected))
 
 
@@ -88,10 +90,13 @@ class ClippingState(msgspec.Struct, omit_defaults=True):
 
     bound: float | None = None
     most_clients: int = 0
+    first_bound: float | None = None
+    """The `clip` from which the bound was adapted, if known. A resumed run with another one starts from that."""
 
     def get_bound(self, privacy: CentralDP | LocalDP) -> float:
         """Return the bound of the current round."""
-        return privacy.clip if privacy.quantile is None or self.bound is None else self.bound
+        is_adapted = privacy.quantile is not None and self.first_bound in (None, privacy.clip)
+        return self.bound if is_adapted and self.bound is not None else privacy.clip
 
 
 class NoiseState(ClippingState, omit_defaults=True):
@@ -194,7 +199,9 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
     _protected_rounds = 0
     _asked: set[rc.RoleId] | None = None
     """While the mechanism collects a round, the clients that have been asked for their update."""
-    _has_named_buffers = False
+    _secret_sample: set[rc.RoleId] | None = None
+    """The clients of the round, if its epsilon relies on the others' absence."""
+    _has_warned = False
     _has_recorded_no_privacy = False
 
     @rc.task(resumable=True)
@@ -204,6 +211,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
             await super().run()
         if is_due and not self._protected_rounds:
             self._refuse_bypass()
+        if self.privacy is not None and self.state.round and not is_due:
+            await self._report_account(self.privacy)
 
     async def _run_round(self, round: int, params: Tensors) -> Tensors:
         """Run a round; fail unless it has passed the mechanism, whatever overrides there are."""
@@ -217,6 +226,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         if self.privacy is not None:
             bound, vote, self._mean_vote = float(self.clipping.get_bound(self.privacy)), self._mean_vote, None
             self.clipping.bound = bound if vote is None else self.privacy.adapt_bound(bound, vote)
+            self.clipping.first_bound = float(self.privacy.clip)
         return params
 
     def _check_call(self, who: rc.RoleId, channel: Signature) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -226,6 +236,9 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         if (is_update or channel.item is SecureReply) and who in self.clients:
             if self._asked is None or (who in self._asked and not isinstance(self.privacy, CentralDP)):
                 self._refuse_bypass()
+            elif self._secret_sample is not None and who not in self._secret_sample:
+                problem = f"an override calls {who}, which was not selected, but epsilon assumes a random sample"
+                raise ConfigError("privacy", problem, hint="Choose the clients in a selector= of your own")
             else:
                 self._asked.add(who)
 
@@ -238,9 +251,10 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
             raise ConfigError(word, problem, hint=hint)
 
     async def round(self, round: int, params: Tensors) -> Tensors:
-        if self.privacy and not self._has_named_buffers:
-            self._has_named_buffers = True
+        if self.privacy and not self._has_warned:
+            self._has_warned = True
             self._name_fixed_buffers(params)
+            self._name_joint_hooks()
         if isinstance(self.privacy, CentralDP):
             self._population = list(self.clients)  # as the selector gets them; some may have left when it answers
         return await super().round(round, params)
@@ -265,9 +279,16 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
             hint = "Ignore this for constants; otherwise see 'BatchNorm and other buffers' in the manual"
             self.logger.warning("with privacy=, these buffers are not updated by training: %s. %s", names, hint)
 
+    def _name_joint_hooks(self) -> None:
+        """Warn of overrides through which one client could change the sum by more than the clipping bound."""
+        own = (base for base in type(self).__mro__ if not is_packaged(base) and isinstance(self.privacy, CentralDP))
+        for base, hook in ((base, hook) for base in own for hook in ("ask", "answers", "usable") if hook in vars(base)):
+            text = "%s overrides `%s`, so epsilon holds only if it treats each client independently of the others. %s."
+            self.logger.warning(text, base.__name__, hook, "To reject an update by its own values, override `fault`")
+
     async def _collect(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Collected[Update]:
         self._protected_rounds += 1
-        self._asked = set()
+        self._asked, self._secret_sample = set(), None
         try:
             if isinstance(self.privacy, CentralDP):
                 return await self._collect_with_central_noise(self.privacy, chosen, round, params)
@@ -344,6 +365,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         """Return the noisy mean of DP-FedAvg. The divisor is fixed, so a failed client counts as one without change."""
         bound = float(self.clipping.get_bound(privacy))
         sampling = await self._describe_sampling(privacy, chosen)
+        if sampling.kind != "known" and sampling.expected < sampling.population:
+            self._secret_sample = set(chosen)
         release = PrivacyRelease(str(self.id), round, "central", clip=bound, sampling=sampling)
         if privacy.is_simulated:
             self.clipping.most_clients = max(self.clipping.most_clients, sampling.population)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 from typing import TypeVar
 
 from msgspec import structs
@@ -74,6 +75,14 @@ class PrivacySpender(rc.Role):
         query = structs.replace(planned, count=0)
         self.ledger = PrivacyLedger(await record_release(self, query, int(privacy.lost_rounds)))
 
+    async def _report_account(self, privacy: CentralDP | LocalDP) -> None:
+        """Log epsilon in a resumed run without a round: the ledger and the settings may be newer than its metrics."""
+        noise = privacy.noise_multiplier
+        noise = sys.float_info.max if noise is None else float(noise)  # lost rounds then get the last recorded one
+        mechanism = "central" if isinstance(privacy, CentralDP) else "local"
+        await self._read_ledger(privacy, PrivacyRelease(str(self.id), 0, mechanism, noise))
+        self.log(**await self._compute_epsilons(privacy))
+
     async def _is_affordable(self, privacy: CentralDP | LocalDP, planned: NoisyRounds) -> bool:
         if privacy.epsilon is None:
             return True
@@ -81,9 +90,11 @@ class PrivacySpender(rc.Role):
         return await self.compute(compute_epsilon, rounds, privacy.delta, cost=0) <= privacy.epsilon
 
     def _stop_after(self, round: int, privacy: CentralDP | LocalDP) -> None:
-        text = "stopping after round %d of %d: another would exceed the budget of %sepsilon=%g."
-        text += " Raise it to continue training"
-        self.logger.warning(text, round, self.rounds, "simulated " * privacy.is_simulated, privacy.epsilon)
+        text = "stopping after round %d of %d: another would exceed the budget of %sepsilon=%g. %s"
+        hint = "Raise it to continue training"
+        if not all(each.noise_multiplier for each in self.ledger.list_spent(privacy)):
+            hint = "Earlier rounds had no noise or another mechanism, which no budget can cover; remove epsilon="
+        self.logger.warning(text, round, self.rounds, "simulated " * privacy.is_simulated, privacy.epsilon, hint)
         self.log(round=round, stopped_early=True)
         self.rounds = round
 
