@@ -276,3 +276,22 @@ def test_moshpit_peers_that_are_behind_do_not_hold_each_other_back(lost, network
     resumed = rc.run_sync(make(4 if lost else 7), engine="sim", resume=tmp_path)
     assert resumed.final == history.final and resumed.last("left_out") == history.last("left_out")
     assert resumed.metrics[-1].time_s < history.metrics[-1].time_s + 10
+
+
+def test_workers_that_are_rolled_back_count_the_repeated_step_once(caplog):
+    app = rc.with_policy(build(allreduce, devices=[0.1, 1, 1, 1]), "rerun", backoff_s=0.01)
+
+    async def main():
+        async with rc.simulation(app) as sim:
+            await sim.until(lambda: any(each.values.get("round") == 4 for each in sim.metrics))
+            sim.at(sim.time_s + 1).crash("node1", how="reset")  # only node1 still computes its gradient
+            return await sim.finished()
+
+    def list_samples(history):
+        return sorted(
+            (m.role, m.values["round"], m.values["trained"]) for m in history.metrics if "trained" in m.values
+        )
+
+    crashed = rc.simulate(main, seed=1)
+    assert crashed.lost_nodes and list_samples(crashed) == list_samples(rc.run_sync(app, engine="sim", seed=1))
+    assert "not rolled back" not in caplog.text

@@ -143,7 +143,7 @@ class Replica(RoundHooks, Worker):
     def snapshot(self) -> Any:
         """Return what was measured since the last report."""
         measured = [(each.samples, each.loss, each.metrics) for each in self.unreported]
-        return msgspec.to_builtins(measured, enc_hook=float) or None
+        return msgspec.to_builtins(measured, enc_hook=float)
 
     def restore(self, snapshot: Any) -> None:
         self.unreported = [Update(NO_TENSORS, *measured) for measured in snapshot or ()]
