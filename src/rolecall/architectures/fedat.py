@@ -42,6 +42,8 @@ class Tier(msgspec.Struct):
     members: list[rc.RoleId]
     model: Tensors
     updates: int = 0
+    is_outdated: bool = False
+    """Whether the global model has moved on without the tier, which then has no weight until it ends a round."""
 
 
 class TierState(msgspec.Struct):
@@ -143,7 +145,9 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         else:
             return
         tier.updates += 1
-        active = [each for each in self.tiering.tiers if each is tier or self._is_active(each)]
+        for each in self.tiering.tiers:
+            each.is_outdated = each is not tier and not self._is_active(each)
+        active = [each for each in self.tiering.tiers if not each.is_outdated]
         weights = [each.updates for each in reversed(active)]
         combined = await merging(self, self.params, Tensors.mean, [each.model for each in active], weights)
         samples = sum(update.samples for update in updates)
@@ -158,7 +162,8 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         return count_share(self.fraction, max(1, workers // self.tiers))
 
     def _is_active(self, tier: Tier) -> bool:
-        return any(who in self.clocks and who not in self.progress.excluded for who in tier.members)
+        present = (who in self.clocks and who not in self.progress.excluded for who in tier.members)
+        return not tier.is_outdated and any(present)
 
     def _warn_of_silent_tiers(self) -> None:
         tiers = enumerate(self.tiering.tiers, 1)

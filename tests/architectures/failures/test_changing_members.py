@@ -171,3 +171,27 @@ def test_skipped_round_after_a_resume_uses_no_patience(tmp_path):
 
     run(5, checkpoints=tmp_path)
     assert run(40, checkpoints=tmp_path, resume="last") == run(40)
+
+
+def test_fedat_does_not_fall_back_to_the_model_of_a_tier_that_returns():
+    class Advancing(Transform):
+        def on_client(self, change, context):
+            return change.like(np.ones(change.size))
+
+        def on_result(self, change, context):
+            positions.append(positions[-1] + float(change.flat[0]))
+            return change
+
+    positions = [0.0]
+    options = {"tiers": 2, "devices": [1, 1, 0.4, 0.15], "rounds": 120, "deadline_s": 1, "transforms": [Advancing()]}
+    app = rc.with_policy(build(fedat, make_sites(range(4)), **options), "rerun")
+
+    async def main():
+        async with rc.simulation(app, heartbeat_timeout_s=30) as sim:
+            for node in "client3", "client4":
+                sim.at(2).crash(node, how="reset", for_s=3)
+            return await sim.finished()
+
+    history = rc.simulate(main, seed=1)
+    assert max(each.time_s for each in history.metrics if each.values.get("merged_tier") == 2) > 6
+    assert max(np.maximum.accumulate(positions) - positions) < max(positions) / 5
