@@ -14,6 +14,7 @@ fully synchronous SGD    1     the mean of all             0
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections.abc import Mapping
 from operator import attrgetter
@@ -33,6 +34,7 @@ from rolecall.architectures.base.families.peers import connect_peers, fill_defau
 from rolecall.architectures.base.peers.catching_up import CommonModel, PeerGreeting
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology, name_members
 from rolecall.architectures.base.peers.peer import Peer
+from rolecall.architectures.base.peers.sharing import read_sharing
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
 from rolecall.architectures.base.training.model_needs import ModelNeed
 from rolecall.architectures.base.training.testers import Tester
@@ -181,6 +183,9 @@ def assemble_weighted(
 ) -> rc.App:
     """Return an application of workers with `weights`, auxiliary `variables` by node, and `neighbours` by role."""
     app = connect_peers(build, {}, mixing_elements(build, is_static=True), workload=workload, weights=weights)
+    if getattr(read_sharing(build["sharing"]), "averaging", None) == "senders":
+        text = "%s: sharing= ignores the mixing weights, and takes a plain mean. Give it averaging='weighted'."
+        logging.getLogger(__name__).warning(text, build.name)
     for nodes, variable in variables.items():
         app = _add_auxiliary(build, app, nodes, variable)
     related = {role: {**app.relationships.get(role, {}), "neighbours": others} for role, others in neighbours.items()}

@@ -7,6 +7,7 @@ of steps.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Mapping
 from typing import Unpack
@@ -17,9 +18,11 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base import Coordinator, Trainer
+from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
-from rolecall.learn import PlanStep, Update, mean_metrics
+from rolecall.learn import ClipNorm, PlanStep, Update, mean_metrics
+from rolecall.learn.part_names import read_transforms
 
 __all__ = ("CountingTrainer", "NormalizingCoordinator", "app", "normalized")
 
@@ -75,8 +78,17 @@ def _count_steps(update: Update, name: str) -> float:
     return float(update.extra[f"steps/{name}"][0]) if f"steps/{name}" in update.extra else update.metrics["steps"]
 
 
+def _assemble(build: Build) -> rc.App:
+    warn = logging.getLogger(__name__).warning
+    if build["rule"] is not None and getattr(build["rule"], "weighting", None) != "samples":
+        warn("fednova: rule= does not apply to the mean number of steps, so one large client can set the step's length")
+    if any(isinstance(each, ClipNorm) and each.on != "result" for each in read_transforms(build["transforms"])):
+        warn("fednova rescales the updates after ClipNorm, so they can exceed its limit. Clip with on='result' too.")
+    return fedavg.assemble_variant(build)
+
+
 FEDNOVA = fedavg.FEDAVG.variant(
-    "fednova", coordinator=NormalizingCoordinator, trainer=CountingTrainer, refuses=fedavg.WITHOUT_PRIVACY
+    "fednova", _assemble, coordinator=NormalizingCoordinator, trainer=CountingTrainer, refuses=fedavg.WITHOUT_PRIVACY
 )
 
 
