@@ -18,7 +18,8 @@ from rolecall.architectures.base import Coordinator, Trainer
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update, weighted_mean
-from rolecall.learn.model import computation
+from rolecall.learn.model import computation, follows_lr
+from rolecall.learn.pytorch.notices import warn_once
 
 __all__ = ("FairCoordinator", "LossReportingTrainer", "app", "fair_step")
 
@@ -32,6 +33,9 @@ class LossReportingTrainer(Trainer):
         evaluate = computation(self.model.evaluate, self.model, self.data)
         score = await self.compute(evaluate, self.personal(params), self.data, cost=len(self.data) / 3)
         update = await super().fitted(params, step, seed)
+        if not follows_lr(self.model):
+            problem = "its step assumes the builder's lr, while the model's optimizer trains at a rate of its own"
+            warn_once(f"qfedavg: {problem}. Unless you have, give that rate as lr= too.")
         return structs.replace(update, metrics={**update.metrics, "initial_loss": score.loss, "lr": step.lr})
 
 

@@ -155,3 +155,19 @@ def test_ssp_shortens_the_steps_of_an_optimizer_with_its_own_rate():
         return run(ssp, model, how={"engine": "sim"}, devices=[1, 0.3], **rate).final.values()
 
     assert_close(train(optax.sgd(0.2)), train(optax.sgd, lr=0.2))
+
+
+def sum_of_weights(w, x, y):
+    return w.sum()
+
+
+def test_injected_learning_rate_follows_a_schedule_when_the_optimizer_is_kept():
+    model = JaxModel(np.zeros(1, np.float32), sum_of_weights, optax.inject_hyperparams(optax.sgd))
+    history = run(fedavg, model, TARGETS, rounds=3, lr=lambda round: 0.1**round, keep_optimizer=True)
+    assert_close(history.final.values(), [[-0.111]])
+
+
+def test_training_loss_is_that_of_the_last_epoch():
+    model = JaxModel(np.zeros(1, np.float32), sum_of_weights)
+    update = model.fit(model.parameters(), TARGETS, epochs=3, batch_size=32, lr=1.0)
+    assert update.loss == pytest.approx((-4 * 32 - 5 * 16) / 48)

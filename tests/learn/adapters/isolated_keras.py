@@ -219,3 +219,66 @@ def test_ssp_shortens_the_steps_of_an_optimizer_with_a_schedule():
     assert_close(
         run(ssp, KerasModel(model), TARGETS, how={"engine": "sim"}, devices=[1, 0.3]).final.values(), expected.values()
     )
+
+
+def compile_with_head(*base, optimizer=None):
+    head = layers.Dense(1, kernel_initializer="ones", name="dense")
+    model = keras.Sequential([keras.Input((4,)), *base, head], name="sequential")
+    model.compile(optimizer or keras.optimizers.SGD(0.02), "mse")
+    return model
+
+
+def make_base():
+    dense = layers.Dense(2, kernel_initializer=keras.initializers.Constant(0.1), name="dense")
+    return keras.Sequential([keras.Input((4,)), dense], name="sequential")
+
+
+def test_weights_with_the_same_path_are_trained_like_others(tmp_path):
+    make_base().save(tmp_path / "base.keras")
+    model = compile_with_head(keras.saving.load_model(tmp_path / "base.keras"))
+    assert len({weight.path for weight in model.weights}) < len(model.weights)
+    adapter = KerasModel(model, copy=False)
+    params = adapter.parameters()
+    for _ in range(3):
+        params = adapter.apply_gradient(params, adapter.gradient(params, TARGETS, batch_size=48)).update.params
+    assert_close(adapter.fit(adapter.parameters(), TARGETS, epochs=3, batch_size=48).params.values(), params.values())
+
+
+def test_function_may_share_only_frozen_layers_between_its_models():
+    base = make_base()
+    with pytest.raises(rc.errors.ElementError, match="returns the same weight"):
+        run(fedavg, lambda: compile_with_head(base), TARGETS)
+    base.trainable = False
+    shared = run(fedavg, lambda: compile_with_head(base), TARGETS)
+    assert_close(shared.final.values(), run(fedavg, compile_with_head(base), TARGETS).final.values())
+
+
+def test_function_that_returns_a_trained_model_starts_with_a_new_optimizer(tmp_path):
+    model = compile_with_head(optimizer=keras.optimizers.SGD(keras.optimizers.schedules.CosineDecay(0.1, 3), 0.9))
+    model.fit(X, -TARGETS.y, epochs=3, verbose=0)
+    model.save(tmp_path / "model.keras")
+    loaded = run(fedavg, lambda: keras.saving.load_model(tmp_path / "model.keras"), TARGETS)
+    assert_close(loaded.final.values(), run(fedavg, model, TARGETS).final.values())
+    assert loaded.final.distance(KerasModel(model).parameters()) > 0.1
+
+
+def test_loss_scale_factor_is_refused_where_gradients_would_bypass_it():
+    model = compile_with_head(optimizer=keras.optimizers.SGD(0.1, loss_scale_factor=128))
+    with pytest.raises(rc.errors.ConfigError, match="loss scaling"):
+        KerasModel(model).gradient(KerasModel(model).parameters(), TARGETS)
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_loader_keeps_its_order_and_the_loss_is_of_the_last_epoch(drop_last):
+    from torch.utils.data import DataLoader
+
+    model, loader = (
+        compile_with_head(),
+        DataLoader(list(zip(X.copy(), TARGETS.y[:, None].copy(), strict=True)), 20, drop_last=drop_last),
+    )
+    history = run(fedavg, model, [loader], clients=1, rounds=1, epochs=2, test=TARGETS)
+    kept = 40 if drop_last else 48
+    fitted = model.fit(X[:kept], TARGETS.y[:kept].copy(), epochs=2, batch_size=20, shuffle=False, verbose=0)
+    assert_close(history.final.values(), model.get_weights())
+    assert history.last("trained") == 2 * kept
+    assert history.last("train_loss") == pytest.approx(fitted.history["loss"][-1], rel=1e-5)

@@ -14,7 +14,7 @@ from sklearn.neural_network import MLPClassifier, MLPRegressor
 from sklearn.tree import DecisionTreeClassifier
 
 import rolecall as rc
-from rolecall.architectures import asp, diloco, dpsgd, fedasync, fedavg, fedprox, fedsgd, hermes, scaffold
+from rolecall.architectures import asp, diloco, dpsgd, fedasync, fedavg, fednova, fedprox, fedsgd, hermes, scaffold
 from rolecall.learn import ArrayDataset, SklearnModel
 from tests.learn.adapters.common import CLASSES, TARGETS, X, assert_close, check_engines, check_resume, check_seeds, run
 
@@ -135,3 +135,9 @@ def test_only_the_bytes_of_named_datasets_are_scaled(builder, options, name, sca
     found, expected = (run(builder, model, data, {"engine": "sim"}, **options).final for data in (given, floats))
     assert expected.norm() > 1
     assert_close(found.values(), expected.values())
+
+
+def test_fednova_counts_no_batches_for_a_solver():
+    sites = [ArrayDataset(X[:8], TARGETS.y[:8] + 1), TARGETS]
+    nova, plain = (run(each, wrap(linear.Ridge()), sites, test=TARGETS).final for each in (fednova, fedavg))
+    assert_close(nova.values(), plain.values())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 import torch.nn.functional as F
 from pytorch_lightning import LightningModule
-from pytorch_lightning.callbacks import BackboneFinetuning
+from pytorch_lightning.callbacks import BackboneFinetuning, GradientAccumulationScheduler
 from torch import nn
 
 
@@ -180,3 +180,13 @@ class Alternating(Weighted):
 
     def configure_optimizers(self):
         return torch.optim.Adam(self.layer.parameters(), 0.01)
+
+
+class Accumulating(Weighted):
+    def configure_callbacks(self):
+        return [GradientAccumulationScheduler({0: 3})]
+
+
+class Clipping(Weighted):
+    def configure_gradient_clipping(self, optimizer, gradient_clip_val=None, gradient_clip_algorithm=None):
+        self.clip_gradients(optimizer, 0.1, "norm")

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import rolecall as rc
 from rolecall.app.portable import packed, unpacked
-from rolecall.architectures import allreduce, dpsgd, fedavg, fedsgd
+from rolecall.architectures import allreduce, dpsgd, fedavg, fedsgd, qfedavg
 from rolecall.errors import ConfigError
 from rolecall.learn import TorchModel
 from rolecall.learn.pytorch.notices import forget_warnings
@@ -329,3 +329,30 @@ def test_a_finetuning_callback_is_reported_where_gradients_are_exchanged(lit, ca
     model = TorchModel(lit.FinetunedByStep(epoch))
     model.gradient(model.parameters(), LOADER)
     assert "BackboneFinetuning cannot add layers" in caplog.text and "fedavg" in caplog.text
+
+
+def test_accumulation_by_a_callback_keeps_the_loss_and_needs_whole_epochs(lit):
+    net = lit.Accumulating()
+    model = TorchModel(net)
+    assert model.fit(model.parameters(), LOADER).loss == pytest.approx(net.loss(DATA[:]).item())
+    with pytest.raises(ConfigError, match="accumulate="):
+        model.gradient(model.parameters(), LOADER)
+    with pytest.raises(ConfigError, match="accumulate="):
+        model.train(model.parameters(), LOADER, steps=range(1))
+
+
+def test_clipping_hook_is_reported_where_gradients_are_exchanged(lit, caplog):
+    forget_warnings()
+    model = TorchModel(lit.Clipping())
+    model.fit(model.parameters(), LOADER)
+    assert "clip_norm=" not in caplog.text
+    model.gradient(model.parameters(), LOADER)
+    assert "configure_gradient_clipping clips each worker's gradient" in caplog.text
+
+
+def test_qfedavg_says_that_it_does_not_know_the_modules_rate(lit, caplog):
+    forget_warnings()
+    rc.run_sync(qfedavg.app(nn.Linear(4, 2), [LOADER], test=LOADER, rounds=1))
+    assert "qfedavg" not in caplog.text
+    rc.run_sync(qfedavg.app(lit.Weighted(), [LOADER], test=LOADER, rounds=1))
+    assert "qfedavg: its step assumes the builder's lr" in caplog.text

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
-from msgspec import structs
 
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.errors import CallerError
@@ -16,7 +15,7 @@ from rolecall.core.randomness import seed_for
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn.data.dataset import ArrayDataset, BatchOrder, Dataset, as_float
+from rolecall.learn.data.dataset import ArrayDataset, BatchOrder, Dataset, as_float, count_epoch
 from rolecall.learn.data.items import ItemDataset, dataset_of
 from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, Update
 from rolecall.learn.pytorch.notices import warn_once
@@ -34,6 +33,15 @@ class SeededBatch(NamedTuple):
     x: Array
     y: Array
     seed: int
+
+
+class AdapterRun(NamedTuple):
+    """The result of some steps, and the loss and the number of samples of each."""
+
+    params: Tensors
+    memory: Tensors
+    losses: list[tuple[float, int]]
+    extra: Tensors = NO_TENSORS
 
 
 class ModelAdapter:
@@ -121,14 +129,22 @@ class GradientAdapter(ModelAdapter, ABC):
     ) -> Trained:
         """Train from `params`; see `rolecall.learn.train`."""
         data = dataset_of(data)
-        taken = range(epochs * math.ceil(len(data) / batch_size)) if steps is None else steps
+        per_epoch = math.ceil(count_epoch(data, batch_size) / batch_size)
+        taken = range(epochs * per_epoch) if steps is None else steps
         batches = _read_steps(data, taken, batch_size, seed)
         found = self._run(params, batches, self._choose_lr(lr), memory if keep_optimizer else None, mu, control)
-        if taken and lr != 0 and not keep_optimizer and found.update.params.only("trained") == params.only("trained"):
+        if taken and lr != 0 and not keep_optimizer and found.params.only("trained") == params.only("trained"):
             cure = "If its optimizer accumulates gradients or warms up, give keep_optimizer=True"
             warn_once(f"{type(self).__name__}: a round of training did not change the weights. {cure}.")
-        update = structs.replace(found.update, samples=len(data)) if steps is None else found.update
+        measured = found.losses[-per_epoch:] if steps is None else found.losses  # the last epoch, as with torch
+        read = sum(size for _, size in measured)
+        loss = sum(value * size for value, size in measured) / max(1, read)
+        update = Update(found.params, len(data) if steps is None else read, loss, extra=found.extra)
         return Trained(update, found.memory if keep_optimizer else NO_TENSORS, len(taken))
+
+    def _count_samples(self, data: Dataset, batch_size: int) -> tuple[int, int]:
+        """Return how many samples a full step reads, and how many an epoch does."""
+        return min(batch_size, len(data)), count_epoch(data, batch_size)
 
     def _run(
         self,
@@ -138,8 +154,8 @@ class GradientAdapter(ModelAdapter, ABC):
         memory: Tensors | None,
         mu: float,
         control: Tensors | None,
-    ) -> Trained:
-        start, samples, loss, uncorrected = params.only("trained"), 0, 0.0, RunningMean()
+    ) -> AdapterRun:
+        start, losses, uncorrected = params.only("trained"), list[tuple[float, int]](), RunningMean()
         for batch in batches:
             gradient = self._differentiate(params, batch)
             values = gradient.values.only("trained")
@@ -149,17 +165,19 @@ class GradientAdapter(ModelAdapter, ABC):
             if mu:
                 values += (params.only("trained") - start) * mu
             params, memory = self._step(params.replace(gradient.buffers), values, lr, memory)
-            samples += gradient.samples
-            loss += (gradient.loss or 0.0) * gradient.samples
+            losses.append((gradient.loss or 0.0, gradient.samples))
         extra = NO_TENSORS if control is None else (control * 0).replace(uncorrected.result())
-        return Trained(Update(params, samples, loss / max(1, samples), extra=extra), memory or NO_TENSORS)
+        return AdapterRun(params, memory or NO_TENSORS, losses, extra)
 
 
 def _read_steps(data: Dataset, steps: Iterable[int], batch_size: int, seed: int) -> Iterator[SeededBatch]:
     require_samples(data)
-    window = getattr(data, "window", None)
+    loading: Mapping[str, Any] = getattr(data, "loading", {})
+    window, drop_last = getattr(data, "window", None) if loading.get("shuffle", True) else 1, loading.get("drop_last")
     for step in steps:
-        indices = _ORDER.nth(len(data), step=step, batch_size=batch_size, seed=seed, window=window)
+        indices = _ORDER.nth(
+            len(data), step=step, batch_size=batch_size, seed=seed, window=window, drop_last=bool(drop_last)
+        )
         yield SeededBatch(*read_arrays(data, indices), seed_for(seed, "step", step) % 2**31)
 
 

@@ -183,6 +183,9 @@ def _value_and_grad(loss: Any, keys: tuple[str, ...], tree: Any, batch: SeededBa
 def _update(optimizer: Any, lr: Any, tree: Any, gradient: Any, kept: list[Any]) -> tuple[Any, Any]:
     jax, optax = _import_jax()
     optimizer = optimizer if hasattr(optimizer, "update") else optimizer(lr)
-    initial, structure = jax.tree.flatten(optimizer.init(tree))
-    updates, state = optimizer.update(gradient, structure.unflatten(choose_state(kept, initial)), tree)
+    initial, structure = jax.tree_util.tree_flatten_with_path(optimizer.init(tree))
+    chosen = zip(choose_state(kept, [leaf for _, leaf in initial]), initial, strict=True)
+    # `optax.inject_hyperparams` keeps `lr` in its state, which would be that of the first round.
+    leaves = [new if ".hyperparams" in map(str, path) else old for old, (path, new) in chosen]
+    updates, state = optimizer.update(gradient, structure.unflatten(leaves), tree)
     return optax.apply_updates(tree, updates), jax.tree.leaves(state)

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, Final
 
 import numpy as np
-from msgspec import structs
 
 from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.imports import require_package
@@ -20,6 +19,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.adapters.base import (
     FIXED_LR,
     TEST_BATCH_SIZE,
+    AdapterRun,
     GradientAdapter,
     SeededBatch,
     choose_state,
@@ -28,7 +28,7 @@ from rolecall.learn.adapters.base import (
     read_arrays,
 )
 from rolecall.learn.data.dataset import Dataset, to_numpy
-from rolecall.learn.model import Gradient, Score, Trained, Update
+from rolecall.learn.model import Gradient, Score, Trained
 from rolecall.learn.pytorch.notices import warn_once
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
@@ -94,7 +94,7 @@ class KerasModel(GradientAdapter):
             model.optimizer.build(model.trainable_weights)
         _refresh_normalization(model)
         self._model, self._lock = model, threading.Lock()
-        self._initial_state = _read(model.optimizer.variables)
+        self._initial_state = _read_initial_state(model)
         self._seeds = [each for each in model.variables if each.name == "seed_generator_state"]
         if keras.backend.backend() == "jax":
             jax = sys.modules["jax"]
@@ -102,10 +102,10 @@ class KerasModel(GradientAdapter):
 
     def require_gradients(self) -> None:
         """Raise `ConfigError` if the model can only be trained by Keras's own steps."""
-        keras = _import_keras()
+        keras, optimizer = _import_keras(), self._model.optimizer
         if type(self._model).train_step is not keras.Model.train_step:
             problem = "gradients would bypass its own `train_step`"
-        elif isinstance(self._model.optimizer, keras.optimizers.LossScaleOptimizer):
+        elif isinstance(optimizer, keras.optimizers.LossScaleOptimizer) or optimizer.loss_scale_factor:
             problem = "gradients would bypass its loss scaling"
         elif keras.backend.backend() not in ("torch", "jax"):
             problem = "its gradients need the back end torch or jax"
@@ -178,22 +178,21 @@ class KerasModel(GradientAdapter):
         memory: Tensors | None,
         mu: float,
         control: Tensors | None,
-    ) -> Trained:
+    ) -> AdapterRun:
         if mu or control is not None:
             found = super()._run(params, batches, lr, memory, mu, control)
-            with self._holding(found.update.params):
+            with self._holding(found.params):
                 self._set_optimizer(lr, found.memory)
-                return Trained(structs.replace(found.update, params=self._finalize_params()), found.memory)
-        samples, loss = 0, 0.0
+                return found._replace(params=self._finalize_params())
+        losses: list[tuple[float, int]] = []
         with self._holding(params) as model:
             self._set_optimizer(lr, memory)
             for x, y, seed in batches:
                 with self._seeded(seed):
                     model.reset_metrics()
-                    loss += float(model.train_on_batch(x, y, return_dict=True).get("loss", np.nan)) * len(y)
-                samples += len(y)
-            update = Update(self._finalize_params(), samples, loss / max(1, samples))
-            return Trained(update, pack_optimizer(_read(model.optimizer.variables)))
+                    losses.append((float(model.train_on_batch(x, y, return_dict=True).get("loss", np.nan)), len(y)))
+                _clear_gradients(model)
+            return AdapterRun(self._finalize_params(), pack_optimizer(_read(model.optimizer.variables)), losses)
 
     def _differentiate(self, params: Tensors, batch: SeededBatch) -> Gradient:
         self.require_gradients()
@@ -221,6 +220,16 @@ class KerasModel(GradientAdapter):
             return self._read_params(), pack_optimizer(_read(model.optimizer.variables))
 
 
+def adopt_keras_model(model: Any) -> KerasModel:
+    """Wrap the model that a function has made for one role; raise `ConfigError` if another role has its weights."""
+    adapter = KerasModel(model, copy=False)
+    for weight, entry in zip(model.weights, adapter.parameters().spec, strict=True):
+        if entry.part != "frozen" and vars(weight).setdefault("_rolecall_owner", owner := object()) is not owner:
+            problem = f"the function returns the same weight {weight.path!r} in each call, so clients would share it"
+            raise ConfigError("model", problem, hint="Create or load its layer in the function, or give the model")
+    return adapter
+
+
 def _import_keras() -> Any:
     with require_package("keras", needed_for="KerasModel", extra="keras"):
         import keras
@@ -235,6 +244,22 @@ def _read(variables: Iterable[Any]) -> list[Any]:
 def _assign(variables: Iterable[Any], arrays: Iterable[Any]) -> None:
     for variable, array in zip(variables, arrays, strict=True):
         variable.assign(np.array(array))  # a copy, since back ends may write to it
+
+
+def _clear_gradients(model: Any) -> None:
+    """On torch, Keras misses the second of two weights with one path, which a loaded base and a new head can have."""
+    if _import_keras().backend.backend() == "torch":
+        for weight in model.trainable_weights:
+            weight.value.grad = None
+
+
+def _read_initial_state(model: Any) -> list[Any]:
+    """Return the state of a model's optimizer before its first step; a loaded model comes with a used one."""
+    optimizer = model.optimizer
+    if _read([optimizer.iterations])[0]:
+        optimizer = optimizer.from_config(optimizer.get_config())
+        optimizer.build(model.trainable_weights)
+    return _read(optimizer.variables)
 
 
 def _compute_stateless_loss(model: Any, trained: list[Any], others: list[Any], x: Array, y: Array) -> tuple[Any, Any]:

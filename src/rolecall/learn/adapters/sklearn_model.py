@@ -151,7 +151,8 @@ class SklearnModel(ModelAdapter):
             settings["random_state"] = seed_for(seed, epoch) % 2**32
             estimator.set_params(**{key: settings[key] for key in settings.keys() & estimator.get_params()})
             self._run_epoch(estimator, x, y)
-        return Update(_read_weights(estimator), len(y), self._compute_loss(estimator, x, y))
+        steps = {} if hasattr(estimator, "partial_fit") else {"steps": float(epochs)}  # or FedNova would count batches
+        return Update(_read_weights(estimator), len(y), self._compute_loss(estimator, x, y), steps)
 
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss, the metrics, and the accuracy of a classifier."""

@@ -217,6 +217,11 @@ def count_kept(samples: int, batch_size: int) -> int:
     return samples - samples % batch_size if samples > batch_size else samples
 
 
+def count_epoch(data: Dataset, batch_size: int) -> int:
+    """Return how many samples an epoch reads; the data's `DataLoader` may have `drop_last`."""
+    return count_kept(len(data), batch_size) if getattr(data, "loading", {}).get("drop_last") else len(data)
+
+
 def _count(samples: int, batch_size: int, join_lone: bool) -> int:
     full, rest = divmod(samples, batch_size)
     return full if full and join_lone and rest == 1 else full + (rest > 0)

@@ -108,7 +108,7 @@ class Training:
             module, self._optimizer, context.lr, keep=self._keep_optimizer, memory=self._memory, by_steps=self._by_steps
         )
         hooks = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
-        measured = _fit(module, loader, context, self._technique, hooks)
+        measured = _fit(module, loader, context, self._technique, hooks, by_steps=self._by_steps)
         optimization.report_schedule(context.round)
         if callback := _find_finetuning(module):
             optimization.report_finetuning(callback, context.epochs)
@@ -123,7 +123,13 @@ def _find_finetuning(module: Any) -> str | None:
 
 
 def _fit(
-    module: nn.Module, loader: DataLoader[Any], context: TrainingContext, technique: Technique, hooks: Mapping[str, Any]
+    module: nn.Module,
+    loader: DataLoader[Any],
+    context: TrainingContext,
+    technique: Technique,
+    hooks: Mapping[str, Any],
+    *,
+    by_steps: bool,
 ) -> dict[str, float]:
     """Run `Trainer.fit`; return the mean loss of the last epoch, and what the module has logged."""
     losses = _Losses(cast(EpochSampler, loader.sampler).sizes, [])
@@ -146,10 +152,13 @@ def _fit(
             accumulate_grad_batches=technique.accumulate,
         )
         trainer.fit(module, loader)
+    if by_steps and trainer.accumulate_grad_batches != technique.accumulate:
+        problem = f"a callback of {type(module).__name__} accumulates batches, but here a step gets only its own"
+        raise ConfigError("TorchModel", problem, hint="Give TorchModel accumulate= instead")
     metrics = trainer.callback_metrics
     copies = {f"{name}_{suffix}" for name in log.names for suffix in ("step", "epoch")} - log.names
     logged = _plain_names({name: value for name, value in metrics.items() if name not in copies})
-    mean = losses.mean() * technique.accumulate  # Lightning reports a batch's part of the step's loss
+    mean = losses.mean() * trainer.accumulate_grad_batches  # Lightning reports a batch's part of the step's loss
     return {**logged, "loss": mean} if losses.values else logged
 
 
@@ -212,7 +221,11 @@ def compute_gradients(
         return keeper
 
     vars(module)["configure_optimizers"] = configure
-    measured = _fit(module, loader, context, technique._replace(clip_norm=None), {})  # the mean gradient is clipped
+    if defines(module, "configure_gradient_clipping"):
+        problem = f"{name}.configure_gradient_clipping clips each worker's gradient, not their mean"
+        warn_once(f"{problem}. To clip the mean, give TorchModel clip_norm= instead.")
+    unclipped = technique._replace(clip_norm=None)  # the mean gradient is clipped
+    measured = _fit(module, loader, context, unclipped, {}, by_steps=True)
     if compute_checksums(trained) != before:
         problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"
         raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)

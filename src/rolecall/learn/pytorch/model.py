@@ -16,7 +16,7 @@ from rolecall.core.errors import CallerError, ConfigError, WrongType, summary_of
 from rolecall.core.randomness import ELEMENT_SEED, is_packaged, repeatable
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, count_kept
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, count_epoch
 from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
 from rolecall.learn.model import (
     NO_TENSORS,
@@ -553,7 +553,7 @@ class TorchModel:
 
     def _count_samples(self, data: Dataset, batch_size: int) -> tuple[int, int]:
         """Return how many samples a full step reads, and how many an epoch does."""
-        epoch = count_kept(len(data), batch_size) if getattr(data, "loading", {}).get("drop_last") else len(data)
+        epoch = count_epoch(data, batch_size)
         parts = self._batching.parts
         return min(batch_size * parts, epoch) * (self._technique.accumulate // parts), epoch
 

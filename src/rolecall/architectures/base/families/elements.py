@@ -34,7 +34,7 @@ from rolecall.learn import (
     shard,
     test_set,
 )
-from rolecall.learn.adapters.keras_model import KerasModel, is_keras_model
+from rolecall.learn.adapters.keras_model import KerasModel, adopt_keras_model, is_keras_model
 from rolecall.learn.data.classes import align_data, name_test_sets, read_site
 from rolecall.learn.data.items import dataset_of, loader_batch_size
 from rolecall.learn.data.site_tables import parse_fitted
@@ -84,15 +84,15 @@ def made_model(make: Any, seed: int = 0) -> Model:
     if (isinstance(make, type) or hasattr(make, "state_dict")) and not hasattr(make, "compile_from_config"):
         return TorchModel(make, seed=seed)
     with PrivateRandom.of_purpose(seed, 0).drawing(once=True):  # the weights that a class would have from `TorchModel`
-        made = _adapt(make(), copy=False)
+        made = _adapt(make(), adopt_keras_model)
     return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
 
 
-def _adapt(model: Any, *, copy: bool = True) -> Any:
+def _adapt(model: Any, wrap_keras: Callable[[Any], KerasModel] = KerasModel) -> Any:
     if hasattr(model, "get_params") and hasattr(model, "fit") and not hasattr(model, "parameters"):
         hint = "Wrap it: rolecall.learn.SklearnModel(estimator, inputs=..., classes=...)"
         raise ConfigError("model", "a scikit-learn estimator does not know the size of its weights", hint=hint)
-    return KerasModel(model, copy=copy) if is_keras_model(model) else model
+    return wrap_keras(model) if is_keras_model(model) else model
 
 
 def _with_fitted_size(element: rc.ElementSpec) -> rc.ElementSpec:
