@@ -79,8 +79,8 @@ class PrivacySpender(rc.Role):
         """Log epsilon in a resumed run without a round: the ledger and the settings may be newer than its metrics."""
         noise = privacy.noise_multiplier
         noise = sys.float_info.max if noise is None else float(noise)  # lost rounds then get the last recorded one
-        mechanism = "central" if isinstance(privacy, CentralDP) else "local"
-        await self._read_ledger(privacy, PrivacyRelease(str(self.id), 0, mechanism, noise))
+        settings = PrivacyRelease(str(self.id), 0, "central" if isinstance(privacy, CentralDP) else "local", noise)
+        await self._read_ledger(privacy, settings)
         self.log(**await self._compute_epsilons(privacy))
 
     async def _is_affordable(self, privacy: CentralDP | LocalDP, planned: NoisyRounds) -> bool:
