@@ -236,3 +236,10 @@ def test_the_first_line_of_peers_has_the_mean_of_all() -> None:
     progress.record(metric("node2/worker", 1.0, round=8, accuracy=0.75))
     [_, line] = out.getvalue().splitlines()
     assert "accuracy 0.5" in line
+
+
+def test_private_run_ends_with_its_epsilon() -> None:
+    progress = progress_for(out := io.StringIO())
+    three_rounds(progress)
+    progress.finished(structs.replace(SUMMARY, epsilon=4.37712))
+    assert "privacy spent: epsilon 4.3771" in out.getvalue().splitlines()

@@ -125,6 +125,8 @@ class PlainProgress:
         if self._dead_letters > _DEAD_LETTERS_SHOWN:
             self.log(f"warning: {self._dead_letters} dead letters in all; log.txt lists all")
         self.log(_result(summary))
+        if summary.epsilon is not None:
+            self.log(f"privacy spent: epsilon {_short(summary.epsilon)}")
         if summary.digest is not None:
             self.log(f"digest of the final parameters: {summary.digest}")
         if self._simulated:

@@ -261,13 +261,14 @@ class Build:
 
     def warn_of_name_clashes(self) -> None:
         """Warn of an option of a user's role that has the name of a keyword which does not reach the role."""
-        text = "%s: %s= does not set %s.%s, since it is not a keyword of the %s. Rename the option, or use a RoleSpec."
+        text = "%s: %s= does not set %s.%s, since it is not a keyword of the %s. Set it in a RoleSpec%s."
         for kind in filter(self.given.get, ROLE_KINDS):
             class_ = self.role_class(kind)
             others = self.defaults.keys() - self._list_routed(kind) - set(getattr(self.given[kind], "options", ()))
             for name in constructor_options(class_):
                 if name in others and (self.is_changed(name) or name in list_own_defaults(class_)):
-                    logger.warning(text, self.name, name, class_.__name__, name, kind)
+                    other = "" if is_packaged(class_) else ", or rename the option"
+                    logger.warning(text, self.name, name, class_.__name__, name, kind, other)
 
     def _list_routed(self, kind: str) -> set[str]:
         tested = ["test_every"] if kind == "coordinator" else []  # see `_with_test_every`
