@@ -162,3 +162,34 @@ def test_the_outermost_type_is_checked(hint: Any, fits: list[Any], does_not: lis
 @pytest.mark.parametrize("hint", [Any, object, Shape, Literal["a"], Shape | int, "text"])
 def test_what_isinstance_cannot_tell_is_left_to_the_wire(hint: Any) -> None:
     assert isinstance(object(), accepted_classes(hint))
+
+
+class Measuring(rc.Role):
+    @rc.service
+    async def measure(self, box: Box) -> int:
+        return box.size
+
+
+class Doubling(Measuring):
+    async def measure(self, box):
+        return 2 * (box if isinstance(box, int) else box.size)
+
+
+class Asking(rc.Role):
+    other: Measuring = rc.one()
+    doubling: Doubling = rc.one("other")
+
+    async def main(self) -> None:
+        self.log(size=await self.other.measure(Box(3)))
+        if self.doubling.id.home == self.id.home:
+            self.log(plain=await self.doubling.measure(4))
+
+
+@pytest.mark.parametrize("node", ["a", "b"])
+def test_override_without_annotations_gets_the_types_of_its_base(node):
+    roles = {"a": {"asking": rc.RoleSpec(Asking)}, "b": {}}
+    roles[node] |= {"other": rc.RoleSpec(Doubling)}
+    relationships = {"a/asking": {"other": f"{node}/other"}}
+    app = rc.App(name="x", nodes={"a": rc.NodeSpec(), "b": rc.NodeSpec()}, roles=roles, relationships=relationships)
+    history = rc.run_sync(app, engine="sim" if node == "b" else "local")
+    assert (history.last("size"), history.last("plain")) == (6, 8 if node == "a" else None)

@@ -155,8 +155,18 @@ class Channel(Generic[P, T_co]):
         """Return what the channel takes and returns, its annotations resolved for `owner`."""
         found = self._signatures.get(owner)
         if found is None:
-            found = self._signatures[owner] = Signature(self.handler, owner, f"{type_name(owner)}.{self.name}")
+            label = f"{type_name(owner)}.{self.name}"
+            found = self._signatures[owner] = Signature(self.handler, owner, label, self._find_overridden(owner))
         return found
+
+    def _find_overridden(self, owner: type) -> Signature | None:
+        members = [vars(base).get(self.name) for base in owner.__mro__]
+        last = max((at for at, each in enumerate(members) if each is self), default=len(members))
+        below = next((each for each in members[last + 1 :] if isinstance(each, Channel)), None)
+        try:
+            return None if below is None else below.signature(owner)
+        except DeclarationError:  # it is never called as a channel, so it need not be valid as one
+            return None
 
     def overridden(self, handler: Callable[..., Any]) -> Channel[P, T_co]:
         """Return this channel with another handler: what an undecorated override in a subclass means."""

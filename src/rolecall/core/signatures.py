@@ -26,9 +26,15 @@ class Parameter(msgspec.Struct, frozen=True):
 
 
 class Signature:
-    """What a handler takes and returns, without `self`."""
+    """What a handler takes and returns, without `self`.
 
-    def __init__(self, function: Callable[..., Any], owner: type, channel: str) -> None:
+    A parameter without an annotation is decoded as that of the same name in the channel that is `overridden`, or its
+    structs would arrive from other nodes as dicts. Callers may still pass anything.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], owner: type, channel: str, overridden: Signature | None = None
+    ) -> None:
         try:
             hints = function_hints(function, owner)
         except NameError as error:
@@ -38,11 +44,13 @@ class Signature:
                 hint="Import or define it where the class is, and not under `if TYPE_CHECKING:`",
             ) from error
         self.channel = channel
-        self.parameters = tuple(self._parameters(function, hints))
+        inherited = {} if overridden is None else {each.name: each.hint for each in overridden.parameters}
+        self.parameters: tuple[Parameter, ...] = tuple(self._parameters(function, inherited | hints))
         self.result = hints.get("return", Any)
         self._bindable = signature_of(function)
         self._text = _shown(self.parameters, self.result)
-        self._accepted = tuple(accepted_classes(p.hint) for p in self.parameters if not p.keyword_only)
+        self._hints = hints
+        self._accepted = tuple(accepted_classes(hints.get(p.name, Any)) for p in self.parameters if not p.keyword_only)
         self._required = sum(not p.optional and not p.keyword_only for p in self.parameters)
         self._needs_keywords = any(p.keyword_only and not p.optional for p in self.parameters)
 
@@ -61,7 +69,7 @@ class Signature:
             raise WrongArgument(self.channel, str(error), self._text) from None
         by_name = {p.name: p for p in self.parameters}
         for name, value in kwargs.items():
-            if not fits(value, accepted_classes(by_name[name].hint)):
+            if not fits(value, accepted_classes(self._hints.get(name, Any))):
                 self._complain(by_name[name], value)
 
     @property
