@@ -29,6 +29,8 @@ class TransformState(msgspec.Struct):
     params: None = None
     tensors: dict[str, dict[str, Tensors]] = {}
     numbers: dict[str, dict[str, bool | int | float]] = {}
+    announced: tuple[int, str] | None = None
+    """In an aggregator, the round in progress and the name of its model, which a move must not lose."""
 
 
 class Transforming(rc.Extension):
@@ -41,8 +43,11 @@ class Transforming(rc.Extension):
         mark_applied(self, stage)
         kept, first, culprit = self.transform_state, change, None
         is_common = stage == "on_result" and not is_own  # the members of a group share one result
-        # A role that trains several models names that of each client, or of the result (None), to keep them apart.
+        # A role that trains several models names that of each client, to keep them apart.
         model = getattr(self, "_transformed_models", {}).get(known["client"], "")
+        if kept.announced is not None and stage == "on_result":
+            step, model = kept.announced
+            known["round"] = step
         for label, transform in self._label_transforms(stage).items():
             key, where = f"{label} {model} {stage}", f"{self.id}: {type(transform).__name__}.{stage}"
             state: dict[str, Any] = {**kept.tensors.get(key, {}), **kept.numbers.get(key, {})}

@@ -380,7 +380,7 @@ class Checkpointer:
     async def _taken(self) -> _Taken | None:
         """Return what all roles go on from, and the model; log why there is no checkpoint now."""
         try:
-            async with self._places.changing:  # no role is between two nodes
+            async with self._places.at_rest():
                 taken = await self._take()
         except RolecallError as error:
             self._report_unsaved(str(error))

@@ -20,8 +20,9 @@ from rolecall.engines.conductor.attendance import StartRule, find_lagging_roles
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.connections import Connections
 from rolecall.engines.conductor.dormant import add_initial_states
-from rolecall.engines.conductor.final_states import FinalStates
+from rolecall.engines.conductor.final_states import FinalStates, collect_best
 from rolecall.engines.conductor.membership import Membership
+from rolecall.engines.conductor.model_role import predict_model_role
 from rolecall.engines.conductor.routines import Routines
 from rolecall.engines.conductor.run_state import RunResult, RunState, leaving, not_deployed, run_until
 from rolecall.engines.handle import ControlHandle
@@ -68,7 +69,7 @@ class Conductor:
         """The nodes that the engine opens when they are needed, with the names of their roles."""
         self.lost_dormant: dict[str, tuple[str, ...]] = {}
         """Those that were lost with their host; they are dormant again if it is restarted."""
-        self.places.host_of = run.host_of
+        self.places.host_of, self.places.after_move = run.host_of, self._keep_best
         self.ledger = Ledger() if run.checkpoints is None else run.checkpoints.ledger
         self._checkpointer: Checkpointer | None = None
         if run.checkpoints is not None:
@@ -82,6 +83,11 @@ class Conductor:
         self._at_work = anyio.Event()
         self._closing = self._worked = False
         self._handle: ControlHandle | None = None
+
+    async def _keep_best(self, role: RoleId, source: str) -> None:
+        """Fetch the best model from a node that its role has left, since that node may be switched off now."""
+        if role == predict_model_role(self._run):
+            await collect_best(self._run, partial(self._call, nodes=[source]), role, is_between_rounds=False)
 
     async def conduct(
         self, start: Phase, *, ready: Callable[[], None] = lambda: None, over: Phase | None = None

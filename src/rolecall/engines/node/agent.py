@@ -37,7 +37,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.engines.node.activity import NodeActivity, read_activity
 from rolecall.engines.node.best import BestModel, BestRound
 from rolecall.engines.node.models import HeldModel
-from rolecall.engines.node.moving import MovingAgent
+from rolecall.engines.node.moving import LeftRole, MovingAgent
 from rolecall.engines.node.relaying import RelayedFrames, Relays
 from rolecall.engines.node.reports import (
     ACTIVATION,
@@ -537,6 +537,11 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         if self._node.gate is not None:
             self._node.gate.begun[routine] = rounds
             self._node.gate.hold_at(limit)
+
+    @service(allow="manager")
+    async def commit_move(self, role: RoleId, to: str) -> LeftRole:
+        self._states.best.on_safe_point(role)  # its state, with the tested model, is about to be released
+        return await super().commit_move(role, to)
 
     @service(allow="manager", concurrent=True)
     async def snapshots(

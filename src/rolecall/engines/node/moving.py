@@ -401,6 +401,12 @@ class MovingAgent(NodeRole):
         if self.links is not None:
             await self.links.network.turn(role, to)
 
+    @service(allow="manager", concurrent=True)
+    async def end_holding(self, role: RoleId) -> None:
+        """Learn that a moved role's handlers have subscribed again; its other subscriptions would block emitters."""
+        for instance in self._node.directory:
+            instance.drop_held_events(role)
+
     def _policy_of(self, role: RoleId) -> str | None:
         """Return `on_failure` in the specification of a role that was assigned, or has come from another node."""
         spec = (self._specs or {}).get(role)

@@ -32,7 +32,7 @@ SERVICES: Final = COMMANDS | {
     "compare_code", "deploy", "describe_code", "expect_data", "hold", "legend", "load_code", "offer_code", "set_up",
     "summarize_tables", "take_arguments",
     # other nodes
-    "bind", "dial", "lose_node", "lose_role", "ping", "place", "rebind", "relayed",
+    "bind", "dial", "end_holding", "lose_node", "lose_role", "ping", "place", "rebind", "relayed",
     # routines
     "activity", "best_rounds", "continue_counting", "drain", "end_pauses", "finish", "go_on", "hold_at",
     "routine_times", "start_mains", "summarize_states", "take_result", "verify",

@@ -101,7 +101,8 @@ class RoleStates:
                 continue
             # Such a role is as it would start, or has yet to be restored from the checkpoint that this would replace.
             is_new = (instance.is_dormant and not instance.is_reopened) or instance.status is Status.DECLARED
-            if is_new and instance.hosting.snapshot is None:
+            is_arriving = instance.arrived and instance.status is Status.STARTING  # its elements are not restored yet
+            if is_arriving or (is_new and instance.hosting.snapshot is None):
                 continue
             snapshot = instance.snapshot()
             if snapshot.state is not None or snapshot.extra is not None or snapshot.draws or snapshot.elements:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections import Counter, defaultdict
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from math import inf
 from typing import Any, Final
 
@@ -57,6 +57,9 @@ class RolePlaces:
         """The main routines that the run waits for, and their nodes."""
         self.changing = anyio.Lock()
         """Held while others learn of a change: one after the other."""
+        self._starting: set[anyio.Event] = set()
+        self.after_move: Callable[[RoleId, str], Coroutine[Any, Any, None]] | None = None
+        """Is awaited with a role that has moved, and the node that it has left."""
         self.join: Callable[[str], Coroutine[Any, Any, None]] | None = None
         """Starts a node that joins later."""
         self.open_dormant: Callable[[str], None] = lambda node: None
@@ -155,9 +158,20 @@ class RolePlaces:
             with contextlib.nullcontext() if limit_s is None else self._fail_when_stalled(role, source, to, limit_s):
                 await self.require_node(to)
                 async with self._moving[role]:
-                    return await self._move(role, to, source, limit_s)
+                    moved = await self._move(role, to, source, limit_s)
         finally:
             self._under_way -= Counter([to])
+        if self.after_move is not None and source != to:
+            await self.after_move(role, source)
+        return moved
+
+    @contextlib.asynccontextmanager
+    async def at_rest(self) -> AsyncIterator[None]:
+        """Wait until no role is between two nodes or starting on its new one, and keep it so."""
+        async with self.changing:
+            for started in list(self._starting):
+                await started.wait()
+            yield
 
     @contextlib.contextmanager
     def _fail_when_stalled(
@@ -217,12 +231,13 @@ class RolePlaces:
             raise UnknownRole(role, self.roles.get(source, ()), home)
         if source == to:
             return MovedRole(role, to, 0.0)
-        left, policy = False, None
+        left, policy, started = False, None, anyio.Event()
         try:
             await self._agent(to).expect_role(role, source)
             policy = await self._agent(source).prepare_move(role, to, limit_s)
             async with self.changing:
                 target, left = self._agent(to), True  # from here on there is no way back
+                self._starting.add(started)
                 with self._fail_when_stalled(role, source, to, CHANGE_S, shield=True):  # the caller may have gone
                     began_s = await self._change(role, source, to)
             with anyio.move_on_after(CHANGE_S, shield=True) as scope:
@@ -233,6 +248,9 @@ class RolePlaces:
             with anyio.move_on_after(UNDO_S, shield=True):
                 await (self._lose(role, source, to, error, policy) if left else self._undo(role, source, to))
             raise
+        finally:
+            self._starting.discard(started)
+            started.set()
         return MovedRole(role, to, anyio.current_time() - began_s)
 
     async def _undo(self, role: RoleId, source: str, to: str) -> None:
@@ -266,6 +284,8 @@ class RolePlaces:
         others.add_done_callback(lambda _: self._followed.pop(role))
         await self._tell(Agent.rebind, role, to, nodes=[node for host, node in hosts.items() if host in concerned])
         await self._agent(source).hand_messages(role, to)
+        if holding := [node for host, node in hosts.items() if host in concerned and left.partners]:
+            await self._tell(Agent.end_holding, role, nodes=holding)
         return began_s
 
     def close(self) -> None:

@@ -433,6 +433,11 @@ class RoleInstance(ElementOwner):
         for topic in self._topics.values():
             topic.hold(subscriber)
 
+    def drop_held_events(self, subscriber: RoleId) -> None:
+        """Keep no more events for subscriptions that a role has not renewed."""
+        for topic in self._topics.values():
+            topic.drop_held(subscriber)
+
     # ------------------------------------------------------------------------------------------ messages
 
     def require_allowed(self, caller: RoleId, channel: str) -> None:
@@ -471,8 +476,7 @@ class RoleInstance(ElementOwner):
             watcher.mark_lost(role, error)
         for inbox in self._inboxes.values():
             inbox.buffer.mark_lost(role, error)
-        for topic in self._topics.values():
-            topic.drop_held(role)
+        self.drop_held_events(role)
 
     # ------------------------------------------------------------------------------------------ Host
 

@@ -70,6 +70,9 @@ class LocalRole(RoleServices, Protocol):
     def hold_events(self, subscriber: RoleId) -> None:
         """Keep the events of the role for one that is on its way to another node."""
 
+    def drop_held_events(self, subscriber: RoleId) -> None:
+        """Keep no more events for subscriptions that a role has not renewed."""
+
     def members_changed(self) -> None:
         """Resolve the relationships again, since roles have come or gone."""
 

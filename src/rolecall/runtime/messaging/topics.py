@@ -180,7 +180,7 @@ class LocalTopic(TopicEnd[T], Generic[T]):
                 self._sinks[HeldSink(self.role, sink, condition)] = condition
 
     def drop_held(self, subscriber: RoleId) -> None:
-        """Drop the events for a role that was lost on its way."""
+        """Drop the events for a role that was lost on its way, or has not subscribed again."""
         for held in [held for held in self._held() if held.subscriber == subscriber]:
             del self._sinks[held]
             held.pass_on(None)

@@ -17,7 +17,12 @@ from rolecall.architectures.base.host import merging, resume_optimizer
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, choose_rule
 from rolecall.architectures.base.training.trainers import Learner
-from rolecall.architectures.base.transforming import require_transformed, transform_change, transform_result
+from rolecall.architectures.base.transforming import (
+    Transforming,
+    require_transformed,
+    transform_change,
+    transform_result,
+)
 from rolecall.core.annotations import members_of
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.elements import Element
@@ -54,12 +59,17 @@ class _Combiner(rc.Role):
     @rc.service
     async def begin_round(self, round: int, model: str = "") -> None:
         """Tell the transforms of the result which round it is, and which model if there are several."""
-        self._round, self._transformed_models = round, {None: model}
-        self._read_elements = frozenset()
+        self._round, self._read_elements = round, frozenset()
+        if isinstance(self, Transforming):
+            self.transform_state.announced = round, model
 
     @rc.service
     async def end_round(self) -> None:
         """Raise `ConfigError` if the result of the round has not passed the transforms; warn of other parts."""
+        if isinstance(self, Transforming):
+            self.transform_state.announced = None
+        if not self._round:
+            return  # the role has moved during the round, and what it had used stayed behind
         require_transformed(self, "on_result", reset=True)
         for name in members_of(type(self), _WatchedElement).keys() - self._read_elements:
             part = vars(self).get(name)
