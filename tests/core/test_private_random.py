@@ -119,3 +119,32 @@ async def test_a_coroutine_draws_from_its_own_between_the_steps_of_others() -> N
         tasks.start_soon(keep, 1)
         tasks.start_soon(keep, 2)
     assert alone in both
+
+
+async def test_thread_that_is_cancelled_while_it_lends_its_turn_leaves_the_turns_intact() -> None:
+    has_lent, is_taken, is_back = threading.Event(), threading.Event(), threading.Event()
+    seen: list[float] = []
+
+    def lend_turn() -> None:
+        try:
+            with PrivateRandom(1).drawing():
+                with lent():
+                    has_lent.set()
+                    is_taken.wait()
+                seen.append(random.random())
+        finally:
+            is_back.set()
+
+    def hold_turn() -> None:
+        has_lent.wait()
+        with PrivateRandom(2).drawing():
+            anyio.from_thread.run_sync(lending.cancel)
+            is_taken.set()
+            is_back.wait(0.3)  # the other thread may not return before it has the turn again
+            seen.append(random.random())
+
+    async with anyio.create_task_group() as tasks:
+        with anyio.CancelScope() as lending:
+            tasks.start_soon(anyio.to_thread.run_sync, hold_turn)
+            await anyio.to_thread.run_sync(lend_turn)
+    assert seen == [random.Random(2).random(), random.Random(1).random()]

@@ -299,12 +299,12 @@ class _Turns:
         """Whether it is the turn of another thread."""
         return self._thread not in (None, threading.get_ident())
 
-    def take(self, timeout_s: float = math.inf) -> bool:
-        """Wait for the turn; return whether it has come. A worker thread raises the cancellation of its role."""
+    def take(self, timeout_s: float = math.inf, *, shield: bool = False) -> bool:
+        """Wait for the turn; return whether it has come. Without `shield`, a worker thread can be cancelled."""
         thread = threading.get_ident()
         with self._changed:
             if self._thread != thread:
-                if not self._wait(lambda: self._thread is None and self.sharing <= {thread}, timeout_s):
+                if not self._wait(lambda: self._thread is None and self.sharing <= {thread}, timeout_s, shield):
                     return False
                 self._thread, self.since_s = thread, time.monotonic()
                 self.count += 1
@@ -336,7 +336,7 @@ class _Turns:
             if self.waiting:
                 self._changed.notify_all()
 
-    def _wait(self, is_free: Callable[[], bool], timeout_s: float) -> bool:
+    def _wait(self, is_free: Callable[[], bool], timeout_s: float, shield: bool = False) -> bool:
         ticket, end_s = object(), time.monotonic() + timeout_s
         self.waiting.append(ticket)
         try:
@@ -344,7 +344,8 @@ class _Turns:
                 if time.monotonic() >= end_s:
                     return False
                 self._changed.wait(min(_POLL_S, end_s - time.monotonic()))
-                stop_if_cancelled()
+                if not shield:
+                    stop_if_cancelled()
             return True
         finally:
             self.waiting.remove(ticket)
@@ -537,7 +538,7 @@ def lent() -> Iterator[None]:
             yield
         finally:
             for _ in range(depth):
-                _turns.take()
+                _turns.take(shield=True)  # the blocks around this one need the turn to end
             for private in inside:
                 private._enter()
 
