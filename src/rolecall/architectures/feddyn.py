@@ -138,10 +138,13 @@ class DynamicCoordinator(Coordinator):
     def _correct(self, mean: Tensors, params: Tensors) -> Tensors:
         trained = cast_to_float32(mean.only("trained"))
         total = (trained - cast_to_float32(params.only("trained"))) * len(self._replied)
+        # No client would counteract the correction of a layer that all have frozen, so it would drift without bound.
+        idle = mean.select({name: name for name, change in total.items() if not change.any()})
         self.changes.total = total = (
             total if self.changes.total is None else total + cast_to_float32(self.changes.total)
         )
-        return mean.replace(cast_to_spec(trained + total / self.changes.clients, mean.only("trained").spec))
+        corrected = cast_to_spec(trained + total / self.changes.clients, mean.only("trained").spec)
+        return mean.replace(corrected.replace(idle) if idle else corrected)
 
 
 class FedDynSettings(Configurable):

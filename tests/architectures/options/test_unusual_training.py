@@ -286,3 +286,18 @@ def test_a_dataset_may_have_bfloat16_targets():
     history = rc.run_sync(fedavg.app(TorchModel(net, loss="mse"), [data] * 2, test=data, rounds=2), engine="sim")
     net.load_state_dict(history.final.torch())
     assert history.last("loss") == pytest.approx(torch.nn.functional.mse_loss(net(x), x + 1).item(), rel=0.01)
+
+
+def test_feddyn_leaves_a_layer_alone_that_all_clients_have_frozen():
+    def train(net, loader, context):
+        net[1].requires_grad_(context.round <= 2)
+        optimizer = torch.optim.SGD(net.parameters(), context.lr)
+        for x, y in loader:
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(net(x), y).backward()
+            optimizer.step()
+
+    model = TorchModel(nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.Linear(8, 10)), train=train)
+    apps = (feddyn.app(model, "digits", clients=3, rounds=rounds, seed=1) for rounds in (2, 5))
+    early, late = (rc.run_sync(app, engine="sim").final for app in apps)
+    assert (early["1.weight"] == late["1.weight"]).all() and (early["2.weight"] != late["2.weight"]).any()
