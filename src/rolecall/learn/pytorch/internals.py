@@ -83,6 +83,11 @@ def has_step_hooks(optimizer: object) -> bool:
     return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
 
 
+def has_gradient_hooks(parameter: torch.Tensor) -> bool:
+    """Return whether `register_hook` or `register_post_accumulate_grad_hook` has added a hook to a parameter."""
+    return any(getattr(parameter, name, None) for name in ("_backward_hooks", "_post_accumulate_grad_hooks"))
+
+
 def find_uncompiled(module: nn.Module) -> nn.Module | None:
     """Return the module inside the wrapper of `torch.compile`, whose class is slow to import, or None."""
     return next((child for name, child in module.named_children() if name == "_orig_mod"), None)

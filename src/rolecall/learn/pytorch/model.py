@@ -141,7 +141,7 @@ class TorchModel:
         from rolecall.learn.pytorch.losses import criterion_for
         from rolecall.learn.pytorch.measuring import checked_metrics
         from rolecall.learn.pytorch.modules import draws_weights, made
-        from rolecall.learn.pytorch.optimizers import optimizer_factory, require_plain_steps
+        from rolecall.learn.pytorch.optimizers import check_optimizer, optimizer_factory
         from rolecall.learn.pytorch.stacking import train_together
         from rolecall.learn.pytorch.technique import technique
 
@@ -194,7 +194,7 @@ class TorchModel:
         self._batching = Batching(self._module, uses_rng, own, self._device)
         self._batching.parts = 1 if True in own else accumulate
         self._reset()
-        require_plain_steps(self._optimizer([*self._module.parameters()], 0.1))
+        check_optimizer(self._optimizer, [*self._module.parameters()])
         self.train_together: Callable[..., list[Trained | None]] | None = train_together if batched else None
         if batched:
             self.stackable.check(

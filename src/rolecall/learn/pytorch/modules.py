@@ -18,7 +18,7 @@ from torch.nn.parameter import is_lazy
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom, states
-from rolecall.learn.pytorch.internals import find_uncompiled, name_parameters
+from rolecall.learn.pytorch.internals import find_uncompiled, has_gradient_hooks, name_parameters
 from rolecall.learn.pytorch.notices import warn_once
 
 _INITIAL = 0  # a purpose of a seed
@@ -73,6 +73,7 @@ def copied(module: nn.Module) -> nn.Module:
         hint = "Give the nn.Module that it was made from, and script the trained one"
         raise ConfigError("TorchModel", "a module of torch.jit cannot be copied for training", hint=hint)
     _warn_of_closures(module)
+    _warn_of_parameters(module)
     kept = (tensor for part in module.modules() for tensor in _tensors(vars(part)) if not tensor.is_leaf)
     return duplicate(module, {id(tensor): tensor.detach().clone() for tensor in kept})
 
@@ -87,6 +88,23 @@ def _warn_of_closures(module: nn.Module) -> None:
                     "train copies, so layers that it calls are not trained. Make it a method or a submodule; to "
                     "compile, give torch.compile the module, not its forward."
                 )
+
+
+def _warn_of_parameters(module: nn.Module) -> None:
+    """Warn of what a copy of a trainable parameter loses: its hooks, and memory that it shares with another."""
+    plain = {
+        name: each for name, each in module.named_parameters() if type(each) is nn.Parameter and each.requires_grad
+    }
+    if hooked := next((name for name, each in plain.items() if has_gradient_hooks(each)), None):
+        hint = "Change gradients in an objective's adjust_gradients, or register the hook in train="
+        warn_once(f"{type(module).__name__}: {hooked!r} has a gradient hook, which the clients' copies lack. {hint}.")
+    owners: dict[int, str] = {}
+    for name, each in plain.items():
+        address = each.data_ptr() if each.layout is torch.strided and each.numel() else 0
+        if address and (first := owners.setdefault(address, name)) != name:
+            problem = f"{first!r} and {name!r} share their memory, but are trained separately in the clients' copies"
+            warn_once(f"{type(module).__name__}: {problem}. Use one Parameter, and transpose it in forward if needed.")
+            return
 
 
 def _find_enclosed(function: FunctionType, owner: nn.Module) -> Iterator[nn.Parameter]:

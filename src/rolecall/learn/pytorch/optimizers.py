@@ -140,6 +140,17 @@ def require_plain_steps(optimizer: Optimizer) -> None:
         raise ConfigError(f"optimizer {type(optimizer).__name__}", "its steps need a closure", hint=hint)
 
 
+def check_optimizer(make: OptimizerFactory, parameters: list[nn.Parameter]) -> None:
+    """Create an optimizer for `require_plain_steps`, and warn if it holds other parameters than it was given."""
+    require_plain_steps(optimizer := make(parameters.copy(), 0.1))
+    held = (each for group in getattr(optimizer, "param_groups", ()) for each in group.get("params", ()))
+    if foreign := {id(each) for each in held if isinstance(each, nn.Parameter)} - set(map(id, parameters)):
+        warn_once(
+            f"TorchModel: optimizer= has taken {len(foreign)} parameters that it was not given. Clients train copies, "
+            "so those of your own module are not trained. Make the groups from its first argument."
+        )
+
+
 def restore_sparse_gradients(optimizer: object) -> None:
     """Give `SparseAdam`, which takes no others, sparse gradients again after clipping or steering made them dense."""
     if isinstance(optimizer, torch.optim.SparseAdam):
