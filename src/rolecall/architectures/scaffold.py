@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
-from typing import Unpack
+from typing import Any, Unpack
 
 import msgspec
 
@@ -25,6 +25,8 @@ from rolecall.learn import ResumableModel, Update
 
 __all__ = ("ControlledCoordinator", "ControlledTrainer", "Variate", "Variates", "app", "differences")
 
+_MOST_FAILURES = 3
+
 
 class Variate(msgspec.Struct, frozen=True):
     """The control variate of a client: the mean gradient of its last round, and the number of samples behind it."""
@@ -37,6 +39,8 @@ class Variates(msgspec.Struct):
     """The control variates of all clients that have trained."""
 
     of: dict[rc.RoleId, Variate] = {}
+    failures: dict[rc.RoleId, int] = {}
+    """How often in a row some of them have failed."""
 
 
 class ControlledTrainer(Trainer):
@@ -68,6 +72,17 @@ class ControlledCoordinator(Coordinator):
         controls = await self.compute(differences, there, chosen, params.only("trained"), cost=0)
         called = self.trainers.only(self._drop_departed(chosen))
         return await self.call_round(called, ControlledTrainer.train_controlled, params, round, controls)
+
+    def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
+        """Forget the variate of a client that keeps failing: the others' corrections would no longer cancel."""
+        super()._close_round(good, failures, round)
+        counts = self.variates.failures
+        for who in good:
+            counts.pop(who, None)
+        for who in failures.keys() & self.variates.of.keys():
+            counts[who] = counts.get(who, 0) + 1
+            if counts[who] == _MOST_FAILURES:
+                del self.variates.of[who], counts[who]
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
         try:
