@@ -77,6 +77,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     _sharing_element = "exchange_sharing"
     averaging = False
     _has_answered: bool | None = None  # None until it has accepted a request
+    _has_worked = False
 
     mode: Mode = rc.option("both", "the side that the node takes")
     tries: int = rc.option(4, "how many neighbours are tried in turn when some refuse", minimum=0)
@@ -128,6 +129,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
         async with self.changing:
             self.state.params = await merging(self, before, carried, self.params, before, after)
             self.state.added += 1
+            self._has_worked = True
             return self.state.params
 
     @rc.service(concurrent=True, allow="neighbours")
@@ -143,6 +145,8 @@ class ExchangeAggregator(SharingRole, PeerCaller):
         async with self.changing:
             if self.averaging or self.mode == "active" or self.state.params is None:
                 raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
+            if is_newcomer(self) and not self._has_worked:
+                raise rc.Refused("its model is outdated until its worker has caught up")
             self._has_answered = bool(self._has_answered)
             mine = await self._encode_shared(self.params, self.state.merged) if is_encoded else self.params
             if not await self._merge_if_valid(rc.caller(), theirs, is_encoded):
@@ -153,6 +157,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     @rc.task
     async def average(self) -> bool:
         """Average with a neighbour that is free; return whether there was one."""
+        self._has_worked = True
         for attempt in range(self.tries if self.mode != "passive" else 0):
             if not self.neighbours.others:
                 break

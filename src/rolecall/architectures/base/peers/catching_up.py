@@ -20,6 +20,7 @@ from rolecall.architectures.base.host import is_newcomer, may_return
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.matchmaking import PATIENCE, Matchmaker
 from rolecall.architectures.base.peers.replicas import Replica
+from rolecall.architectures.base.tolerance import without_waiting
 from rolecall.core.errors import CallerError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS, split_memory
@@ -84,6 +85,8 @@ class RejoiningReplica(Replica):
     """Whether all replicas take identical steps, so that the optimizer state is downloaded with the model."""
     _changed: anyio.Event | None = None
     _has_greeted = False
+    _has_old_model = False
+    """Whether the replica has restarted from a snapshot, and has downloaded no model since."""
 
     # ------------------------------------------------------------------------------------------- the one that is behind
 
@@ -95,6 +98,7 @@ class RejoiningReplica(Replica):
         absences = self._absences
         if not (self._has_greeted and self.model_round) and is_newcomer(self):
             self._has_greeted = True  # their greetings would come after it has begun an old round
+            self._has_old_model = self.state.round > 0
             others = self.peer_replicas.others.within(quorum=0, deadline_s=GREETING_WAIT_S, late="ignore")
             call = others.call_each(lambda who: RejoiningReplica.answer_greeting.bind(self._make_greeting(who)))
             for who, greeting in (await call).items():
@@ -157,7 +161,16 @@ class RejoiningReplica(Replica):
         await self.adopt_model(msgspec.structs.replace(found, params=params))
         self.state.downloaded_round = last_round
         self.log(round=round, caught_up=found.round)
+        if self._has_old_model:
+            self._has_old_model = False
+            await without_waiting(self.peer_replicas.others).call(RejoiningReplica._note_caught_up, found.round)
         return params
+
+    @rc.service(concurrent=True, allow="peer_replicas")
+    async def _note_caught_up(self, finished: int) -> None:
+        """Learn that the caller has caught up. If they restarted together, this replica may have met nobody ahead."""
+        if self._has_old_model and finished > self.state.round:
+            self._absences.ahead[rc.caller()] = finished
 
     async def agree_on_skipping(self, model_round: int) -> int:
         """Return the round that this replica skips to, given the round of the downloaded model."""
