@@ -71,7 +71,7 @@ def test_resume_without_a_round_reports_the_whole_account(kind, sensitivity, tmp
     assert resume(3) == gaussian(17, noise)
 
 
-def test_run_that_stays_stopped_charges_lost_rounds_at_the_calibrated_noise(tmp_path):
+def test_run_that_stays_stopped_charges_lost_rounds(tmp_path):
     def resume(more):
         stopping = EarlyStopping(1, min_delta=1)
         app = build(2, rounds=8, privacy=f"central(epsilon=4{more})", early_stopping=stopping)
@@ -79,7 +79,33 @@ def test_run_that_stays_stopped_charges_lost_rounds_at_the_calibrated_noise(tmp_
 
     noises = values(resume(""), "noise_multiplier")
     assert len(noises) == 2
-    assert resume(", lost_rounds=3").last("epsilon") == gaussian(5, noises[0])
+    assert resume(", lost_rounds=3").last("epsilon") >= gaussian(5, noises[0]).expected
+
+
+@pytest.mark.parametrize("privacy", ["central(3{})", "local(3{})"])
+def test_lost_rounds_cost_the_same_with_and_without_a_round(privacy, tmp_path):
+    def resume(directory, rounds, fraction=1.0, more=""):
+        app = build(rounds=rounds, fraction=fraction, privacy=privacy.format(", noise_seed=1" + more))
+        return run(app, checkpoints=tmp_path / directory, resume="last").last("epsilon")
+
+    resume("a", 2, 0.2), resume("b", 2, 0.2), resume("b", 2, more=", lost_rounds=5")
+    assert resume("a", 3, more=", lost_rounds=5") == pytest.approx(resume("b", 3))
+
+
+@pytest.mark.parametrize("sampling", ["poisson", "fixed"])
+def test_round_is_charged_for_the_count_with_which_it_was_sampled(sampling):
+    class Shrinking(RandomSelector):
+        calls = 0
+
+        def count(self, clients):
+            self.calls += 1
+            return 4 if self.calls == 1 else 1
+
+    privacy = f"central(2, noise_seed=1, sampling={sampling})"
+    own, plain = (
+        run(build(8, rounds=1, privacy=privacy, **each)) for each in ({"selector": Shrinking}, {"fraction": 0.5})
+    )
+    assert own.last("epsilon") == plain.last("epsilon")
 
 
 def test_lost_rounds_that_are_given_again_get_a_warning(tmp_path, caplog):

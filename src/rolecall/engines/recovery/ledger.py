@@ -31,6 +31,8 @@ from rolecall.core.tensor_buffers import Array
 
 LEDGER_FILE: Final = "privacy-ledger-{}.jsonl"
 _ANY_ROLE: Final = ""
+_LOST: Final = "-lost-"
+"""In the id of the rounds that `lost_rounds=` has added."""
 _START: Final = b'{"id":"'
 _READ_ONLY: Final = (errno.EACCES, errno.EPERM, errno.EROFS)
 _DAMAGED_HINT: Final = "Restore the file, or delete the damaged lines and add their rounds with `lost_rounds=`"
@@ -126,10 +128,10 @@ class Ledger:
             account.require_composable(release)
             lost = [(id, each.count) for id, each in self._lost.items() if each.role in (role, _ANY_ROLE)]
             if lost_rounds and role not in self._started:
-                if any("-lost-" in id and each.count == lost_rounds for id, each in self._releases.items()):
+                if any(_LOST in id and each.count == lost_rounds for id, each in self._releases.items()):
                     text = "privacy: lost_rounds=%d is added again. If these are the same rounds, %s."
-                    logger.warning(text, lost_rounds, "give privacy= without it, since --resume keeps earlier options")
-                lost.append((f"{self._run}-lost-{len(self._started)}", lost_rounds))
+                    logger.warning(text, lost_rounds, "give privacy= again without lost_rounds; --resume keeps it")
+                lost.append((f"{self._run}{_LOST}{len(self._started)}", lost_rounds))
             self._started.add(role)
             self.merge([(id, account.estimate_lost(count, release)) for id, count in lost])
             if release.round > account.round + 1:  # rounds that did not pass through a mechanism

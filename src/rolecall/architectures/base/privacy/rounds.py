@@ -6,6 +6,7 @@ import dataclasses
 import math
 from collections.abc import Mapping
 from contextlib import suppress
+from itertools import product
 from typing import Any, ClassVar, Final, cast
 
 import msgspec
@@ -61,11 +62,14 @@ class SecretSampling(rc.Extension, ClientSelector):
 
     secure: SecureSum | None = rc.element(optional=True)
     privacy: CentralDP | LocalDP | None = rc.element(optional=True)
+    _last_sampling: ClientSampling | None = None
+    """That of the last `select`, which is the one to charge: a subclass's `count` may change with each call."""
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
         check_combination(selector=self, secure=self.secure, privacy=self.privacy)
-        sampling = await self.describe_sampling(clients)
+        self._last_sampling = None
+        sampling = self._last_sampling = await self.describe_sampling(clients)
         if sampling is None or self.privacy is None:
             return await super().select(round, clients)  # type: ignore[safe-super]
         draws = KeyStream.from_seed(self.privacy.noise_seed, "select", round).uniform(len(clients))
@@ -79,6 +83,8 @@ class SecretSampling(rc.Extension, ClientSelector):
         selecting = [base for base in type(self).__mro__ if "select" in vars(base)]
         if not isinstance(self.privacy, CentralDP) or selecting[:2] != [SecretSampling, RandomSelector]:
             return None
+        if self._last_sampling is not None and self._last_sampling.population == len(clients):
+            return self._last_sampling
         own = cast(RandomSelector, self)
         is_whole = self.privacy.sampling == "fixed" or overrides(self, RandomSelector, ["count"])
         expected = min(len(clients), own.count(clients)) if is_whole else own.fraction * len(clients)
@@ -214,6 +220,17 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         if self.privacy is not None and self.state.round and not is_due:
             await self._report_account(self.privacy)
 
+    async def _report_account(self, privacy: CentralDP | LocalDP) -> None:
+        """Log epsilon in a resumed run without a round: the ledger and the settings may be newer than its metrics."""
+        release, clients = PrivacyRelease(str(self.id), 0, "local"), list(self.clients)
+        if isinstance(privacy, CentralDP):
+            known = ClientSampling("known", len(clients), len(clients))
+            sampling = await self.sampler.describe_sampling(clients) or known
+            release = PrivacyRelease(str(self.id), 0, "central", sampling=sampling)
+        applied, release, _ = await self._plan_round(privacy, release, self.clipping.most_clients)
+        await self._read_ledger(applied, release)
+        self.log(**await self._compute_epsilons(privacy))
+
     async def _run_round(self, round: int, params: Tensors) -> Tensors:
         """Run a round; fail unless it has passed the mechanism, whatever overrides there are."""
         parts = {name: getattr(self, f"{name}_codec", None) for name in ("upload", "download")}
@@ -254,7 +271,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         if self.privacy and not self._has_warned:
             self._has_warned = True
             self._name_fixed_buffers(params)
-            self._name_joint_hooks()
+            if isinstance(self.privacy, CentralDP):
+                self._name_joint_hooks()
         if isinstance(self.privacy, CentralDP):
             self._population = list(self.clients)  # as the selector gets them; some may have left when it answers
         return await super().round(round, params)
@@ -281,10 +299,10 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
 
     def _name_joint_hooks(self) -> None:
         """Warn of overrides through which one client could change the sum by more than the clipping bound."""
-        own = (base for base in type(self).__mro__ if not is_packaged(base) and isinstance(self.privacy, CentralDP))
-        for base, hook in ((base, hook) for base in own for hook in ("ask", "answers", "usable") if hook in vars(base)):
-            text = "%s overrides `%s`, so epsilon holds only if it treats each client independently of the others. %s."
-            self.logger.warning(text, base.__name__, hook, "To reject an update by its own values, override `fault`")
+        text = "%s overrides `%s`, so epsilon holds only if it treats each client independently of the others. %s."
+        for base, hook in product(type(self).__mro__, ("ask", "answers", "usable")):
+            if hook in vars(base) and not is_packaged(base):
+                self.logger.warning(text, base.__name__, hook, "To reject an update by its values, override `fault`")
 
     async def _collect(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> Collected[Update]:
         self._protected_rounds += 1

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import sys
 from typing import TypeVar
 
 from msgspec import structs
@@ -33,11 +32,7 @@ class PrivacySpender(rc.Role):
 
     async def _charge_round(self, privacy: Privacy, release: PrivacyRelease, most_clients: int = 0) -> Privacy:
         """Record a round with its noise, and return the settings that add this noise; raises `BudgetSpent`."""
-        sampling = release.sampling or UNSAMPLED
-        if isinstance(privacy, CentralDP):
-            sampling = privacy.simulate_sampling(sampling, most_clients)
-        planned = NoisyRounds(sampling, await self._plan_noise(privacy, release, sampling))
-        applied, release = _apply_noise(privacy, release, planned)
+        applied, release, planned = await self._plan_round(privacy, release, most_clients)
         if not await self._is_affordable(privacy, planned):
             if not self.ledger.list_spent(privacy):
                 problem = f"one round with noise_multiplier={planned.noise_multiplier:g} exceeds the budget"
@@ -50,6 +45,16 @@ class PrivacySpender(rc.Role):
         if release.round < self.rounds and not await self._is_affordable(privacy, planned):
             self._stop_after(release.round, privacy)  # now, so that this round is tested as the last one
         return applied
+
+    async def _plan_round(
+        self, privacy: Privacy, release: PrivacyRelease, most_clients: int
+    ) -> tuple[Privacy, PrivacyRelease, NoisyRounds]:
+        """Return the settings and the release with their noise, and the round as the budget counts it."""
+        sampling = release.sampling or UNSAMPLED
+        if isinstance(privacy, CentralDP):
+            sampling = privacy.simulate_sampling(sampling, most_clients)
+        planned = NoisyRounds(sampling, await self._plan_noise(privacy, release, sampling))
+        return (*_apply_noise(privacy, release, planned), planned)
 
     async def _plan_noise(
         self, privacy: CentralDP | LocalDP, release: PrivacyRelease, sampling: ClientSampling
@@ -74,14 +79,6 @@ class PrivacySpender(rc.Role):
         """Fetch the totals without recording `planned`, whose settings only serve to charge lost rounds."""
         query = structs.replace(planned, count=0)
         self.ledger = PrivacyLedger(await record_release(self, query, int(privacy.lost_rounds)))
-
-    async def _report_account(self, privacy: CentralDP | LocalDP) -> None:
-        """Log epsilon in a resumed run without a round: the ledger and the settings may be newer than its metrics."""
-        noise = privacy.noise_multiplier
-        noise = sys.float_info.max if noise is None else float(noise)  # lost rounds then get the last recorded one
-        settings = PrivacyRelease(str(self.id), 0, "central" if isinstance(privacy, CentralDP) else "local", noise)
-        await self._read_ledger(privacy, settings)
-        self.log(**await self._compute_epsilons(privacy))
 
     async def _is_affordable(self, privacy: CentralDP | LocalDP, planned: NoisyRounds) -> bool:
         if privacy.epsilon is None:
