@@ -90,7 +90,7 @@ class SlowToStart(fedavg.Aggregator):
     seen: list[int] = rc.element(default=list)
 
     async def setup(self):
-        await anyio.sleep(5)
+        await anyio.sleep(2)
 
     async def merged(self, updates, params):
         self.seen.append(1)
@@ -118,6 +118,75 @@ def test_checkpoint_waits_for_a_role_that_is_starting_on_another_node(tmp_path, 
         simulate(build(rounds=3, **options), disturb)
     resumed = rc.run_sync(build(rounds=5, **options), engine="sim", resume=tmp_path)
     assert resumed.resumed_round == 3 and resumed.final == rc.run_sync(build(rounds=5, **options), engine="sim").final
+
+
+class Monitor(rc.Role):
+    trainers: rc.Group[Worker] = rc.many()
+    starts: list[int] = rc.element(default=list)
+
+    async def setup(self):
+        self.starts.append(1)
+        if len(self.starts) > 1:
+            await anyio.sleep(1)
+            async with self.trainers.subscribe(Worker.trained) as reports:
+                await reports.take()
+
+
+def test_rounds_continue_while_a_moved_role_waits_for_them_in_its_setup(tmp_path, monkeypatch, caplog):
+    async def disturb(sim):
+        await move(sim, "spare1/monitor", "spare2")
+
+    def make_state(deployed, *args, **options):
+        return RunState(deployed, *args, **options, checkpoints=checkpoints_for(deployed, tmp_path, 1, None))
+
+    app = build(rounds=6)
+    roles = {**app.roles, "spare1": {"monitor": rc.RoleSpec(Monitor)}}
+    relationships = {**app.relationships, "spare1/monitor": {"trainers": "client*/trainer"}}
+    monkeypatch.setattr("rolecall.testing.harness.RunState", make_state)
+    history = simulate(structs.replace(app, roles=roles, relationships=relationships), disturb)
+    assert history.metrics[-1].time_s < 30 and "spare1/monitor is starting on its new node" in caplog.text
+
+
+SEEN = []
+
+
+class Source(rc.Role):
+    ticks = rc.Topic(int)
+
+    async def main(self):
+        await anyio.sleep(1)
+        for number in range(40):
+            await self.ticks.emit(number)
+            await anyio.sleep(0.1)
+
+
+class Listener(rc.Role):
+    sources: rc.Group[Source] = rc.many()
+
+    async def setup(self):
+        await anyio.sleep(0.5)
+        self.stack = AsyncExitStack()
+        self.events = await self.stack.enter_async_context(self.sources.subscribe(Source.ticks))
+
+    async def teardown(self):
+        await self.stack.aclose()
+
+    async def main(self):
+        while 39 not in SEEN:
+            SEEN.append((await self.events.take())[1])
+            await self.safe_point()
+
+
+def test_subscription_that_setup_enters_again_gets_the_events_of_the_move():
+    async def disturb(sim):
+        await sim.until(lambda: 10 in SEEN)
+        await move(sim, "b/listener", "c")
+
+    SEEN.clear()
+    roles = {"a": {"source": rc.RoleSpec(Source)}, "b": {"listener": rc.RoleSpec(Listener)}}
+    nodes, relationships = dict.fromkeys("abc", rc.NodeSpec()), {"b/listener": {"sources": "a/source"}}
+    simulate(rc.App(name="ticks", nodes=nodes, roles=roles, relationships=relationships), disturb)
+    assert list(range(40)) == SEEN
 
 
 def test_publisher_moves_at_once_after_a_role_with_its_own_subscription():

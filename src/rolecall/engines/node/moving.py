@@ -350,6 +350,7 @@ class MovingAgent(NodeRole):
         await instance.start()
         if arrival.main_goes_on:
             instance.start_main(partial(self._main_ended, instance))
+        await self._heard()  # what `setup()` has subscribed to gets the events that were held for the role
 
     @service(allow="manager", concurrent=True)
     async def abort_arrival(self, role: RoleId) -> None:
@@ -403,7 +404,7 @@ class MovingAgent(NodeRole):
 
     @service(allow="manager", concurrent=True)
     async def end_holding(self, role: RoleId) -> None:
-        """Learn that a moved role's handlers have subscribed again; its other subscriptions would block emitters."""
+        """Learn that a moved role has started; subscriptions that it has not renewed would block their emitters."""
         for instance in self._node.directory:
             instance.drop_held_events(role)
 

@@ -26,6 +26,8 @@ from rolecall.runtime.messaging.directory import NATIVE
 
 CHANGE_S: Final = 600.0
 """How long a move may make no progress once the role is released, and how long its `setup()` may take."""
+START_WAIT_S: Final = 2.0
+"""How long a checkpoint waits for the `setup()` of a role that has moved."""
 UNDO_S: Final = 10.0
 """How long two nodes may take to hear that a move has failed."""
 
@@ -57,7 +59,7 @@ class RolePlaces:
         """The main routines that the run waits for, and their nodes."""
         self.changing = anyio.Lock()
         """Held while others learn of a change: one after the other."""
-        self._starting: set[anyio.Event] = set()
+        self._starting: dict[RoleId, anyio.Event] = {}
         self.after_move: Callable[[RoleId, str], Coroutine[Any, Any, None]] | None = None
         """Is awaited with a role that has moved, and the node that it has left."""
         self.join: Callable[[str], Coroutine[Any, Any, None]] | None = None
@@ -167,10 +169,13 @@ class RolePlaces:
 
     @contextlib.asynccontextmanager
     async def at_rest(self) -> AsyncIterator[None]:
-        """Wait until no role is between two nodes or starting on its new one, and keep it so."""
+        """Wait until no role is between two nodes, and keep it so; raise `RolecallError` if one is slow to start."""
         async with self.changing:
-            for started in list(self._starting):
-                await started.wait()
+            with anyio.move_on_after(START_WAIT_S):  # its `setup()` may need the rounds that wait for this
+                for started in list(self._starting.values()):
+                    await started.wait()
+            if self._starting:
+                raise RolecallError(f"{min(self._starting)} is starting on its new node")
             yield
 
     @contextlib.contextmanager
@@ -237,9 +242,9 @@ class RolePlaces:
             policy = await self._agent(source).prepare_move(role, to, limit_s)
             async with self.changing:
                 target, left = self._agent(to), True  # from here on there is no way back
-                self._starting.add(started)
+                self._starting[role] = started
                 with self._fail_when_stalled(role, source, to, CHANGE_S, shield=True):  # the caller may have gone
-                    began_s = await self._change(role, source, to)
+                    began_s, holding = await self._change(role, source, to)
             with anyio.move_on_after(CHANGE_S, shield=True) as scope:
                 await target.start_moved(role)
             if scope.cancelled_caught:
@@ -249,9 +254,13 @@ class RolePlaces:
                 await (self._lose(role, source, to, error, policy) if left else self._undo(role, source, to))
             raise
         finally:
-            self._starting.discard(started)
+            self._starting.pop(role, None)
             started.set()
-        return MovedRole(role, to, anyio.current_time() - began_s)
+        moved = MovedRole(role, to, anyio.current_time() - began_s)
+        if holding:
+            with anyio.move_on_after(UNDO_S, shield=True):
+                await self._tell(Agent.end_holding, role, nodes=holding)
+        return moved
 
     async def _undo(self, role: RoleId, source: str, to: str) -> None:
         """Let a role stay where it is."""
@@ -260,8 +269,8 @@ class RolePlaces:
         with contextlib.suppress(RolecallError):
             await self._agent(to).abort_arrival(role)
 
-    async def _change(self, role: RoleId, source: str, to: str) -> float:
-        """Tell all nodes that a role, which has ended its work, has moved; return since when it takes none."""
+    async def _change(self, role: RoleId, source: str, to: str) -> tuple[float, list[str]]:
+        """Tell all nodes that a role has moved; return since when it takes no work, and who may hold its events."""
         left = await self._agent(source).commit_move(role, to)
         began_s = anyio.current_time() - left.paused_s
         self.roles.get(source, {}).pop(role, None)
@@ -284,9 +293,7 @@ class RolePlaces:
         others.add_done_callback(lambda _: self._followed.pop(role))
         await self._tell(Agent.rebind, role, to, nodes=[node for host, node in hosts.items() if host in concerned])
         await self._agent(source).hand_messages(role, to)
-        if holding := [node for host, node in hosts.items() if host in concerned and left.partners]:
-            await self._tell(Agent.end_holding, role, nodes=holding)
-        return began_s
+        return began_s, [node for host, node in hosts.items() if host in concerned] if left.partners else []
 
     def close(self) -> None:
         """Tell no more nodes of roles that have moved: all roles end."""

@@ -189,7 +189,9 @@ class LocalTopic(TopicEnd[T], Generic[T]):
         """Move all subscriptions to the node where the role is now."""
         sinks, self._sinks = self._sinks, {}
         for sink, condition in sinks.items():
-            if sink.subscriber != self.role and not sink.topic_moved():
+            if isinstance(sink, HeldSink):  # only the subscriber's own node may subscribe for it
+                sink.pass_on(None)
+            elif sink.subscriber != self.role and not sink.topic_moved():
                 find().attach(sink, condition)
 
     async def emit(self, item: T, /) -> None:
