@@ -166,13 +166,13 @@ def test_what_isinstance_cannot_tell_is_left_to_the_wire(hint: Any) -> None:
 
 class Measuring(rc.Role):
     @rc.service
-    async def measure(self, box: Box) -> int:
-        return box.size
+    async def measure(self, box: Box, factor: int = 1) -> float:
+        return factor * box.size
 
 
 class Doubling(Measuring):
-    async def measure(self, box):
-        return 2 * (box if isinstance(box, int) else box.size)
+    async def measure(self, box, factor=2):
+        return factor * (box if isinstance(box, int) else box.size)
 
 
 class Asking(rc.Role):
@@ -180,7 +180,7 @@ class Asking(rc.Role):
     doubling: Doubling = rc.one("other")
 
     async def main(self) -> None:
-        self.log(size=await self.other.measure(Box(3)))
+        self.log(size=await self.other.measure(Box(3)), half=await self.doubling.measure(Box(3), 0.5))
         if self.doubling.id.home == self.id.home:
             self.log(plain=await self.doubling.measure(4))
 
@@ -192,4 +192,4 @@ def test_override_without_annotations_gets_the_types_of_its_base(node):
     relationships = {"a/asking": {"other": f"{node}/other"}}
     app = rc.App(name="x", nodes={"a": rc.NodeSpec(), "b": rc.NodeSpec()}, roles=roles, relationships=relationships)
     history = rc.run_sync(app, engine="sim" if node == "b" else "local")
-    assert (history.last("size"), history.last("plain")) == (6, 8 if node == "a" else None)
+    assert [*map(history.last, ("size", "half", "plain"))] == [6, 1.5, 8 if node == "a" else None]

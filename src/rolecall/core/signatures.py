@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import types
 import typing
 from collections.abc import Callable
@@ -28,8 +29,8 @@ class Parameter(msgspec.Struct, frozen=True):
 class Signature:
     """What a handler takes and returns, without `self`.
 
-    A parameter without an annotation is decoded as that of the same name in the channel that is `overridden`, or its
-    structs would arrive from other nodes as dicts. Callers may still pass anything.
+    A parameter without an annotation is decoded as that of the same name in the channel that is `overridden`, if that
+    holds structs, which would otherwise arrive from other nodes as dicts.
     """
 
     def __init__(
@@ -44,7 +45,8 @@ class Signature:
                 hint="Import or define it where the class is, and not under `if TYPE_CHECKING:`",
             ) from error
         self.channel = channel
-        inherited = {} if overridden is None else {each.name: each.hint for each in overridden.parameters}
+        below = () if overridden is None else overridden.parameters
+        inherited = {each.name: typing.Optional[each.hint] for each in below if _holds_structs(each.hint)}  # noqa: UP045
         self.parameters: tuple[Parameter, ...] = tuple(self._parameters(function, inherited | hints))
         self.result = hints.get("return", Any)
         self._bindable = signature_of(function)
@@ -113,6 +115,12 @@ class _Anything(Signature):
 
 
 ANYTHING: Signature = _Anything()
+
+
+def _holds_structs(hint: Any) -> bool:
+    kind = typing.get_origin(hint) or hint
+    is_struct = isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind))
+    return is_struct or any(map(_holds_structs, typing.get_args(hint)))
 
 
 def accepted_classes(hint: Any) -> tuple[type, ...]:
