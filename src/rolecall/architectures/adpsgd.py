@@ -77,7 +77,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     _sharing_element = "exchange_sharing"
     averaging = False
     _has_answered: bool | None = None  # None until it has accepted a request
-    _has_worked = False
+    _outdated: Tensors | None = None  # the model that a restart has restored
 
     mode: Mode = rc.option("both", "the side that the node takes")
     tries: int = rc.option(4, "how many neighbours are tried in turn when some refuse", minimum=0)
@@ -87,6 +87,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
 
     async def setup(self) -> None:
         self.changing = anyio.Lock(fast_acquire=True)  # held while a new model is made of the present one
+        self._outdated = self.state.params if is_newcomer(self) else None
         check_method(self.exchange_sharing, "sharing")
         self._check_parts()
         if self.exchange_sharing is not None and overrides(self, ExchangeAggregator, ("exchange", "merge")):
@@ -129,7 +130,6 @@ class ExchangeAggregator(SharingRole, PeerCaller):
         async with self.changing:
             self.state.params = await merging(self, before, carried, self.params, before, after)
             self.state.added += 1
-            self._has_worked = True
             return self.state.params
 
     @rc.service(concurrent=True, allow="neighbours")
@@ -145,7 +145,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
         async with self.changing:
             if self.averaging or self.mode == "active" or self.state.params is None:
                 raise rc.Refused("averaging with another" if self.averaging else f"not answering: {self.mode}")
-            if is_newcomer(self) and not self._has_worked:
+            if self.state.params is self._outdated:
                 raise rc.Refused("its model is outdated until its worker has caught up")
             self._has_answered = bool(self._has_answered)
             mine = await self._encode_shared(self.params, self.state.merged) if is_encoded else self.params
@@ -157,7 +157,6 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     @rc.task
     async def average(self) -> bool:
         """Average with a neighbour that is free; return whether there was one."""
-        self._has_worked = True
         for attempt in range(self.tries if self.mode != "passive" else 0):
             if not self.neighbours.others:
                 break

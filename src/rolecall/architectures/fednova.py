@@ -35,7 +35,8 @@ class CountingTrainer(Trainer):
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         update = await super().fitted(params, step, seed)
-        all_batches = step.epochs * math.ceil(len(self.data) / step.batch_size)  # for models that do not say
+        per_epoch = 1 if getattr(self.model, "_is_solver", False) else math.ceil(len(self.data) / step.batch_size)
+        all_batches = step.epochs * per_epoch  # for models that do not say
         steps = self.steps_made or update.metrics.get("steps") or self._given_local_steps or all_batches
         fewer = Tensors({f"steps/{name}": np.array([count]) for name, count in self._layer_steps.items()})
         extra = update.extra | fewer if fewer else update.extra

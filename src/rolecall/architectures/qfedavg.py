@@ -29,13 +29,16 @@ _TINY_LOSS = 1e-10  # as in the authors' code, so that a loss of 0 can be raised
 class LossReportingTrainer(Trainer):
     """Adds two metrics to its update: `initial_loss`, the training loss of the received model, and `lr`."""
 
+    _has_checked_lr = False
+
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         evaluate = computation(self.model.evaluate, self.model, self.data)
         score = await self.compute(evaluate, self.personal(params), self.data, cost=len(self.data) / 3)
         update = await super().fitted(params, step, seed)
-        if not follows_lr(self.model):
+        if not self._has_checked_lr and not await self.compute(follows_lr, self.model, cost=0):
             problem = "its step assumes the builder's lr, while the model's optimizer trains at a rate of its own"
             warn_once(f"qfedavg: {problem}. Unless you have, give that rate as lr= too.")
+        self._has_checked_lr = True
         return structs.replace(update, metrics={**update.metrics, "initial_loss": score.loss, "lr": step.lr})
 
 

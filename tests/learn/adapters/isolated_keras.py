@@ -262,6 +262,24 @@ def test_function_that_returns_a_trained_model_starts_with_a_new_optimizer(tmp_p
     assert loaded.final.distance(KerasModel(model).parameters()) > 0.1
 
 
+def test_loaded_model_trains_with_a_layer_that_is_frozen_after_compiling(tmp_path):
+    def load():
+        loaded = keras.saving.load_model(tmp_path / "model.keras")
+        loaded.layers[0].trainable = False
+        return loaded
+
+    model = compile_with_head(layers.Dense(3, name="body"), optimizer=keras.optimizers.Adam(0.1))
+    model.fit(X, -TARGETS.y, verbose=0)
+    model.save(tmp_path / "model.keras")
+    final = [*run(fedavg, load, TARGETS).final.values()]
+    assert [np.array_equal(*pair) for pair in zip(final, model.get_weights(), strict=True)] == [
+        True,
+        True,
+        False,
+        False,
+    ]
+
+
 def test_loss_scale_factor_is_refused_where_gradients_would_bypass_it():
     model = compile_with_head(optimizer=keras.optimizers.SGD(0.1, loss_scale_factor=128))
     with pytest.raises(rc.errors.ConfigError, match="loss scaling"):

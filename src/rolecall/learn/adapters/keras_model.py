@@ -224,9 +224,12 @@ def adopt_keras_model(model: Any) -> KerasModel:
     """Wrap the model that a function has made for one role; raise `ConfigError` if another role has its weights."""
     adapter = KerasModel(model, copy=False)
     for weight, entry in zip(model.weights, adapter.parameters().spec, strict=True):
-        if entry.part != "frozen" and vars(weight).setdefault("_rolecall_owner", owner := object()) is not owner:
+        if entry.part == "frozen":
+            continue
+        if getattr(weight, "_is_adopted", False):
             problem = f"the function returns the same weight {weight.path!r} in each call, so clients would share it"
-            raise ConfigError("model", problem, hint="Create or load its layer in the function, or give the model")
+            raise ConfigError("model", problem, hint="Give the model itself, or create its layers in the function")
+        weight._is_adopted = True
     return adapter
 
 
@@ -257,8 +260,9 @@ def _read_initial_state(model: Any) -> list[Any]:
     """Return the state of a model's optimizer before its first step; a loaded model comes with a used one."""
     optimizer = model.optimizer
     if _read([optimizer.iterations])[0]:
+        weights = vars(optimizer).get("_trainable_variables") or model.trainable_weights  # some may be frozen by now
         optimizer = optimizer.from_config(optimizer.get_config())
-        optimizer.build(model.trainable_weights)
+        optimizer.build(weights)
     return _read(optimizer.variables)
 
 

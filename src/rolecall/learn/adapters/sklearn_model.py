@@ -68,7 +68,7 @@ class SklearnModel(ModelAdapter):
         has_rate = getattr(estimator, "learning_rate", None) in ("constant", "invscaling", "adaptive")
         self._can_set_lr = has_rate and hasattr(estimator, "partial_fit") and self._rate in estimator.get_params()
         self.default_lr = getattr(estimator, self._rate) if self._can_set_lr else FIXED_LR
-        self._is_loaded = False
+        self._is_loaded, self._is_solver = False, not hasattr(estimator, "partial_fit")
         self._template = self._allocate(ELEMENT_SEED.get() or 0)
         self._params = _read_weights(self._template) * int(self._is_mlp)  # linear models start from zero
         if hasattr(estimator, "n_features_in_"):
@@ -151,8 +151,7 @@ class SklearnModel(ModelAdapter):
             settings["random_state"] = seed_for(seed, epoch) % 2**32
             estimator.set_params(**{key: settings[key] for key in settings.keys() & estimator.get_params()})
             self._run_epoch(estimator, x, y)
-        steps = {} if hasattr(estimator, "partial_fit") else {"steps": float(epochs)}  # or FedNova would count batches
-        return Update(_read_weights(estimator), len(y), self._compute_loss(estimator, x, y), steps)
+        return Update(_read_weights(estimator), len(y), self._compute_loss(estimator, x, y))
 
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss, the metrics, and the accuracy of a classifier."""
