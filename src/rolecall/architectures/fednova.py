@@ -22,7 +22,6 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ClipNorm, PlanStep, Update, mean_metrics
-from rolecall.learn.part_names import read_transforms
 
 __all__ = ("CountingTrainer", "NormalizingCoordinator", "app", "normalized")
 
@@ -83,7 +82,7 @@ def _assemble(build: Build) -> rc.App:
     warn = logging.getLogger(__name__).warning
     if build["rule"] is not None and getattr(build["rule"], "weighting", None) != "samples":
         warn("fednova: rule= does not apply to the mean number of steps, so one large client can set the step's length")
-    if any(isinstance(each, ClipNorm) and each.on != "result" for each in read_transforms(build["transforms"])):
+    if any(isinstance(each, ClipNorm) and each.on != "result" for each in build["transforms"]):
         warn("fednova rescales the updates after ClipNorm, so they can exceed its limit. Clip with on='result' too.")
     return fedavg.assemble_variant(build)
 
