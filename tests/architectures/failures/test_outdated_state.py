@@ -28,10 +28,10 @@ def negated(outputs, targets):
     return -outputs.mean()
 
 
-def crash(builder, nodes, **options):
+def crash(builder, nodes, net=Counter, **options):
     """Return the nodes that have caught up, after some were down for a while."""
     options = {"devices": [1], "lr": 1.0, "rounds": 80, "topology": "ring", "seed": 1} | options
-    app = builder.app(TorchModel(Counter(), loss=negated), [DATA] * 8, test=DATA, **options)
+    app = builder.app(TorchModel(net(), loss=negated), [DATA] * 8, test=DATA, **options)
 
     async def main():
         async with rc.simulation(rc.with_policy(app, "rerun"), heartbeat_timeout_s=1) as sim:
@@ -72,3 +72,20 @@ def test_scaffold_forgets_the_variate_of_a_client_that_keeps_failing():
     model = TorchModel(torch.nn.Linear(1, 1, bias=False), loss="mse")
     app = scaffold.app(model, sites, test=sites[0], rounds=40, epochs=2, transforms=[Broken()], seed=1)
     assert rc.run_sync(app, engine="sim").final.flat == pytest.approx([2], abs=1e-3)
+
+
+def test_choco_does_not_pull_neighbours_to_the_estimate_from_before_an_absence():
+    class Wide(Counter):
+        def __init__(self):
+            super().__init__()
+            self.w = torch.nn.Parameter(torch.zeros(40))
+
+    class Watching(Transform):
+        def on_result(self, change, context):
+            pulls.append(-change.flat.min())
+            return change
+
+    pulls = []
+    options = {"sharing": "choco(0.2, gamma=0.2)", "network": "lte", "transforms": [Watching()]}
+    assert crash(dpsgd, ["node3"], net=Wide, **options) == {"node3"}
+    assert max(pulls) < 0.2 * 5  # an estimate is updated every five steps

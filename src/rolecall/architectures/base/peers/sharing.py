@@ -10,6 +10,7 @@ import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.needs import check_combination
 from rolecall.architectures.base.host import has_edges, merging
+from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.tolerance import Tolerant, is_packaged_role
 from rolecall.architectures.base.transforming import has_transforms, transform_change
@@ -143,6 +144,12 @@ class SharingPeer(SharingRole, Peer):
         if self._has_mixed and self._counts_merges:
             self.state.is_unmixed = False
         await super().finish_round(params)
+
+    async def adopt_model(self, found: CommonModel) -> None:
+        await super().adopt_model(found)
+        restart, state = getattr(self.sharing_method, "restart", None), self.state
+        if restart is not None and state.sharing_state is not None:
+            state.sharing_state = await merging(self, self.params, restart, self.params, state.sharing_state)
 
     @cached_property
     def _counts_merges(self) -> bool:
