@@ -17,6 +17,7 @@ import rolecall as rc
 from rolecall.architectures import etree, fedavg, fedprox, fedsgd, gossip, hfl, scaffold
 from rolecall.architectures.base import CollectiveAggregator, GradientAggregator, GradientTrainer, Learner, Trainer
 from rolecall.learn import MLP, ArrayDataset, Gradient, Score, Update
+from rolecall.learn.privacy import CentralDP
 from tests.architectures.references import serial_federated as serial
 from tests.architectures.small import with_class
 
@@ -136,6 +137,13 @@ def test_fewer_than_the_quorum_end_the_run_with_all_their_errors(net: Any, shard
     with pytest.raises(
         rc.errors.ApplicationFailed, match=r"2 of the 3 required replies .*client2/trainer: .*client4/trainer: Invalid"
     ):
+        rc.run_sync(app)
+
+
+@pytest.mark.parametrize("options", [{}, {"privacy": CentralDP(clip=1, noise_multiplier=1)}], ids=["plain", "private"])
+def test_sample_below_the_quorum_is_explained(options: dict[str, Any], net: Any, shards: Any) -> None:
+    app = fedavg.app(net, data(shards), rounds=20, fraction=0.5, quorum=3, seed=7, **options)
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"round \d+: .* Fewer were selected .* Poisson"):
         rc.run_sync(app)
 
 

@@ -109,6 +109,10 @@ class Tolerant(rc.Role):
         try:
             replies: Mapping[rc.RoleId, Answer] = await call
         except rc.errors.QuorumMissed as missed:
+            if not missed.failures:
+                hint = "Fewer were selected or are left. Lower quorum=, or select more; a Poisson sample varies in size"
+                where = f"{self.id}: round {round}"
+                raise rc.errors.QuorumMissed(where, missed.needed, missed.answered, {}, hint=hint) from None
             # The error that is raised explains these mistakes, so they need no warning as well.
             mistakes = {who: each for who, each in missed.failures.items() if isinstance(each, rc.errors.CallerError)}
             self._warned |= {(who, type(each).__name__) for who, each in mistakes.items()}
