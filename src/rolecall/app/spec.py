@@ -62,7 +62,8 @@ class ElementSpec(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
     - `class_`: a class, or its name `module:QualName`; constructed with `options`.
     - `factory`: a callable, its name `module:callable`, or a registered name; called with `options`.
-    - `value`: the object itself, in which `$` has no meaning. A file can hold only plain data.
+    - `value`: the object itself, in which `$` has no meaning. A file can hold only plain data. On `local` and `sim`,
+      all roles get this very object, whatever `share` is; `initialize=copy.deepcopy` gives each a copy.
     - `initialize`: a callable, or its name; called with the new object.
     - `share`: "role" (or None) for one object per role, "node" for one object for all roles of the node with equal
       specs.

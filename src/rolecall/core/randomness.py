@@ -486,6 +486,11 @@ def after_job(function: Callable[[], None]) -> None:
         _here.after_job.add(function)
 
 
+def watch_imported() -> Watch:
+    """Return a `Watch` of the generators on the CPU whose packages have been imported."""
+    return Watch(tuple(_generators(("random", "numpy", "torch"))))
+
+
 def find_watch_owner() -> Any:
     """Return the `owner` of the `Watch` that this thread is within, or None."""
     return None if _here.watch is None else _here.watch.owner

@@ -20,12 +20,15 @@ from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import mean_metrics, metrics_fault
 from rolecall.learn.model import Gradient, Update
+from rolecall.learn.user_parts import call_part
 
 __all__ = (
     "Bulyan", "FedAdagrad", "FedAdam", "FedAvgM", "FedYogi", "InvalidUpdate", "Krum", "Median", "OptimizerState",
     "Rule", "ServerOptimizer", "TrimmedMean", "WeightedMean", "discount", "mean_gradient", "split_updates",
     "validate_updates", "weighted_mean",
 )  # fmt: skip
+
+_OWN_GENERATOR: Final = "Use a generator of your own, with a seed"
 
 K = TypeVar("K", bound=str)
 U = TypeVar("U", Update, Gradient)
@@ -283,7 +286,7 @@ class Bulyan:
 
 def apply_rule(rule: Rule, updates: Sequence[Update]) -> Tensors:
     """Return the result of a rule; raise `CallerError` if a user's rule turns finite updates into NaN or infinity."""
-    return _require_finite(rule, rule(updates), [update.params for update in updates])
+    return _require_finite(rule, call_part(rule, _OWN_GENERATOR, rule, updates), [update.params for update in updates])
 
 
 def _require_finite(part: object, result: Tensors, inputs: Sequence[Tensors]) -> Tensors:
@@ -424,7 +427,8 @@ def step_trained(
     optimizer: ServerOptimizer, params: Tensors, mean: Tensors, state: OptimizerState
 ) -> tuple[Tensors, OptimizerState]:
     """Step only the trained tensors; a user's optimizer could otherwise make a running variance negative."""
-    moved, state = optimizer.step(params.only("trained"), mean.only("trained"), state)
+    trained = params.only("trained"), mean.only("trained")
+    moved, state = call_part(optimizer, _OWN_GENERATOR, optimizer.step, *trained, state)
     return mean.replace(_require_finite(optimizer, moved, [params, mean])), state
 
 

@@ -19,6 +19,7 @@ from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
 from rolecall.learn.transforms import Stage, Transform, TransformContext
+from rolecall.learn.user_parts import call_part
 
 Sent = TypeVar("Sent", Update, Gradient)
 
@@ -95,7 +96,7 @@ def _call_transform(
     """Return a transform's result with the spec of `change`; `change` itself if it is returned."""
     # A user's code would read raw bits of bfloat16, which numpy lacks, and squares of float16 underflow.
     given = change if is_packaged(type(transform)) else cast_to_float32(change)
-    found: object = getattr(transform, stage)(given, context)
+    found: object = call_part(transform, "Use context.rng", getattr(transform, stage), given, context)
     hint = "Return rc.Tensors of the same names and shapes, as change.like(vector) does."
     if not isinstance(found, Tensors):
         raise CallerError(f"{where} returned a {type(found).__name__}. {hint}")

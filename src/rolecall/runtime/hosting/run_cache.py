@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copy
 import re
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Hashable
 from typing import Any, Final, Protocol, Self, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -96,6 +98,17 @@ class RunCache:
         self._objects: dict[int, tuple[list[Any], Any]] = {}
         self._decoding = threading.Lock()
         self._warnings = Counter[str]()
+        self._module_owners = WeakKeyDictionary[Any, RoleId | None]()
+
+    def find_other_owner(self, value: Any, role: RoleId) -> RoleId | None:
+        """Return, once for each trainable torch module, another role that has this very object as an element."""
+        if not isinstance(value, getattr(sys.modules.get("torch.nn"), "Module", ())) or not isinstance(value, Hashable):
+            return None
+        module: Any = value
+        if (owner := self._module_owners.setdefault(module, role)) in (role, None):
+            return None
+        self._module_owners[module] = None
+        return owner if any(each.requires_grad for each in module.parameters()) else None
 
     def replica(self, slot: str, key: Callable[[], str]) -> Any | None:
         """Return a replica of the element with this specification, or None if it has to be built."""
