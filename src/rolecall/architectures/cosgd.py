@@ -36,6 +36,7 @@ from rolecall.architectures.base.peers.changing_graphs import AnyTopology, name_
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.peers.sharing import read_sharing
 from rolecall.architectures.base.stoppers import PeerEarlyStopper
+from rolecall.architectures.base.tolerance import RETURN_WAIT_S
 from rolecall.architectures.base.training.model_needs import ModelNeed
 from rolecall.architectures.base.training.testers import Tester
 from rolecall.architectures.dpsgd import MIXING, AdaptThenCombine, SharedModel, assemble_mixing, mixing_elements
@@ -94,6 +95,7 @@ class AuxiliaryVariable(MixingWorker):
     data: Dataset = rc.element(optional=True)
     transform_stages = ("on_server", "on_result")
     _mixed_rounds = 0
+    _is_deserted = False
 
     def _list_model_needs(self) -> list[ModelNeed]:
         return []
@@ -109,6 +111,13 @@ class AuxiliaryVariable(MixingWorker):
         if self.weights and self._mixed_rounds <= self.state.round - self.tau:
             text = "its model was last mixed in round %d of %d, and lacks the workers' training since."
             self.logger.warning(text, self._mixed_rounds, self.state.round)
+
+    async def rejoin_peers(self) -> None:
+        if self.weights and not self.neighbours and not self._is_deserted:  # alone, it would run through its rounds
+            with anyio.move_on_after(RETURN_WAIT_S):
+                await self.neighbours.wait(1)
+        self._is_deserted = not self.neighbours
+        await super().rejoin_peers()
 
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
         buffer = cast(Any, self.models).buffer

@@ -44,7 +44,7 @@ __all__ = ("Contribution", "GroupAggregator", "GroupMean", "WAGMAWorker", "app",
 
 T = TypeVar("T")
 _UNTRAINED = -2
-"""The step of the initial model of a worker that has joined late, which would pull the others back."""
+"""The step of the model of a worker that has just joined or restarted, which would pull the others back."""
 
 
 class Contribution(msgspec.Struct, frozen=True):
@@ -87,6 +87,8 @@ class GroupAggregator(Tolerant):
 
     def restore(self, snapshot: tuple[Contribution | None, dict[int, GroupMean], dict[int, int]]) -> None:
         self.last, self.means, self.fetched = snapshot
+        if self.last is not None and is_newcomer(self):
+            self.last = Contribution(self.last.params, _UNTRAINED)
 
     @rc.service
     async def offer(self, mine: Contribution) -> None:

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, dpsgd, scaffold
+from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, prsgd, ps, scaffold, ssp, wagma
 from rolecall.learn import ArrayDataset, TorchModel, Transform
 
 DATA = ArrayDataset(np.zeros((32, 1), "f"), np.zeros((32, 1), "f"))
@@ -28,18 +28,27 @@ def negated(outputs, targets):
     return -outputs.mean()
 
 
-def crash(builder, nodes, net=Counter, **options):
+def run_with_outages(app, outages, policy="rerun"):
+    """Return the history of a run in which nodes crash; `outages` has the time and the duration for each."""
+
+    async def main():
+        async with rc.simulation(rc.with_policy(app, policy), heartbeat_timeout_s=1) as sim:
+            for node, (at_s, for_s) in outages.items():
+                sim.at(at_s).crash(node, how="reset", for_s=for_s)
+            return await sim.finished()
+
+    return rc.simulate(main, seed=1, threads="inline")
+
+
+def make_constant(target):
+    return ArrayDataset(np.ones((32, 1), "f"), np.full((32, 1), target, "f"))
+
+
+def crash(builder, nodes, net=Counter, policy="rerun", **options):
     """Return the nodes that have caught up, after some were down for a while."""
     options = {"devices": [1], "lr": 1.0, "rounds": 80, "topology": "ring", "seed": 1} | options
     app = builder.app(TorchModel(net(), loss=negated), [DATA] * 8, test=DATA, **options)
-
-    async def main():
-        async with rc.simulation(rc.with_policy(app, "rerun"), heartbeat_timeout_s=1) as sim:
-            for node in nodes:
-                sim.at(1.0).crash(node, how="reset", for_s=4)
-            return await sim.finished()
-
-    history = rc.simulate(main, seed=1, threads="inline")
+    history = run_with_outages(app, dict.fromkeys(nodes, (1.0, 4)), policy)
     return {each.role.home for each in history.metrics if "caught_up" in each.values}
 
 
@@ -55,10 +64,47 @@ def test_restarted_adpsgd_node_averages_with_nobody_before_it_has_caught_up():
     assert max(differences) < 10  # it was away for more rounds than that
 
 
+@pytest.mark.parametrize("policy", ["rerun", "continue"])
 @pytest.mark.parametrize("builder", [dpsgd, adpsgd])
-def test_peer_whose_neighbours_were_away_too_catches_up(builder):
+def test_peer_whose_neighbours_were_away_too_catches_up(builder, policy):
     away = {"node3", "node4", "node5"}
-    assert crash(builder, sorted(away)) == away
+    assert crash(builder, sorted(away), policy=policy) == away
+
+
+@pytest.mark.parametrize("policy", ["rerun", "continue"])
+@pytest.mark.parametrize(("builder", "options"), [(prsgd, {}), (cosgd, {"tau": 1, "topology": "ring"})])
+def test_momentum_from_before_a_long_absence_does_not_move_a_converged_model(builder, options, policy):
+    net, data = torch.nn.Linear(1, 1, bias=False), make_constant(10)
+    net.weight.data.zero_()
+    options = {"rounds": 110, "lr": 0.01, "local_steps": 2, "devices": [1], "seed": 1} | options
+    app = builder.app(TorchModel(net, loss="mse", momentum=0.9), [data] * 3, test=data, test_every=1, **options)
+    history = run_with_outages(app, {"node1": (0.9, 17)}, policy)
+    assert 80 < history.last("caught_up", "node1/worker") < 105
+    assert max(loss for round, loss in history.curve("loss", role="node2/worker") if round > 80) < 0.01
+
+
+@pytest.mark.parametrize("policy", ["rerun", "continue"])
+def test_restarted_wagma_worker_contributes_no_old_model(policy):
+    options = {"devices": [0.25], "network": "lte", "lr": 1.0, "rounds": 50, "tau": 50, "seed": 1}
+    app = wagma.app(TorchModel(Counter(), loss=negated), [DATA] * 4, test=DATA, test_every=1, **options)
+    history = run_with_outages(app, {"node1": (3, 20)}, policy)
+    assert history.last("caught_up", "node1/worker") > 20
+    assert np.diff([loss for _, loss in history.curve("loss", role="node2/worker")]).max() < 1
+
+
+def test_easgd_center_waits_while_all_workers_are_away():
+    model, data = TorchModel(torch.nn.Linear(1, 1, bias=False), loss="mse"), make_constant(10)
+    app = easgd.app(model, [data] * 3, test=data, rounds=120, tau=2, lr=0.05, devices=[1], seed=1)
+    history = run_with_outages(app, dict.fromkeys(("node1", "node2", "node3"), (0.6, 2)))
+    assert history.final.flat == pytest.approx([10], abs=0.05)
+
+
+@pytest.mark.parametrize("builder", [ps, ssp])
+def test_worker_that_returns_while_all_others_are_away_does_not_keep_its_old_clock(builder):
+    sites, model = [*map(make_constant, (9, 0, 0))], TorchModel(torch.nn.Linear(1, 1, bias=False), loss="mse")
+    app = builder.app(model, sites, test=sites[0], rounds=150, lr=0.1, devices=[1], quorum=0, seed=1)
+    history = run_with_outages(app, {"client1": (0.5, 7), "client2": (7, 2), "client3": (7, 2)})
+    assert history.final.flat == pytest.approx([3], abs=0.5)
 
 
 def test_scaffold_forgets_the_variate_of_a_client_that_keeps_failing():

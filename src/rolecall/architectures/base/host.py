@@ -52,7 +52,7 @@ def warn_of_lost_state(role: rc.Role, has_state: object) -> None:
 
 
 def is_newcomer(role: rc.Role) -> bool:
-    """Return whether a role has joined with its node while others were at work, rather than migrated there."""
+    """Return whether a role has joined or restarted with its node while others were at work; a move does not count."""
     host = _get_host(role)
     return bool(host.node.is_newcomer and not host.arrived)
 

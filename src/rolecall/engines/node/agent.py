@@ -204,7 +204,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
                     if hosting.may_be_dormant and not request.is_late and self._is_kind_started(hosting):
                         instance.make_dormant(self._report_activation)
         self._node.reset_roles = tuple(instance.id for instance in self._roles) if request.was_lost else ()
-        self._node.is_newcomer = request.is_late and not request.was_lost
+        self._node.is_newcomer = request.is_late
 
     def _limit_links(self, limits: Limits) -> None:
         """Apply the limits of an application to the links, until `_clear`."""

@@ -147,7 +147,7 @@ class NodeContext(ABC):
         self.reset_roles: tuple[RoleId, ...] = ()
         """The roles that were lost with a former life of this node, and have started again without a snapshot."""
         self.is_newcomer = False
-        """Whether the node has joined while others were at work, and has lost nothing in a former life."""
+        """Whether the node has joined or restarted while others were at work."""
         self.tracer: NodeTracer | None = None
         self.on_safe_point: Callable[[Any, str], Coroutine[Any, Any, None]] | None = None
         """Awaited with a role instance and the name of its routine that has come to a safe point."""

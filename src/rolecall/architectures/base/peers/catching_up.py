@@ -86,7 +86,7 @@ class RejoiningReplica(Replica):
     _changed: anyio.Event | None = None
     _has_greeted = False
     _has_old_model = False
-    """Whether the replica has restarted from a snapshot, and has downloaded no model since."""
+    """Whether the replica has restarted or joined late, and has downloaded no model since."""
 
     # ------------------------------------------------------------------------------------------- the one that is behind
 
@@ -97,8 +97,7 @@ class RejoiningReplica(Replica):
         """
         absences = self._absences
         if not (self._has_greeted and self.model_round) and is_newcomer(self):
-            self._has_greeted = True  # their greetings would come after it has begun an old round
-            self._has_old_model = self.state.round > 0
+            self._has_greeted = self._has_old_model = True  # their greetings would come after it has begun an old round
             others = self.peer_replicas.others.within(quorum=0, deadline_s=GREETING_WAIT_S, late="ignore")
             call = others.call_each(lambda who: RejoiningReplica.answer_greeting.bind(self._make_greeting(who)))
             for who, greeting in (await call).items():
@@ -183,6 +182,8 @@ class RejoiningReplica(Replica):
         state.stopping = found.stopping or state.stopping
         if self.shares_optimizer:
             state.memory = found.memory | split_memory(state.memory)[0]
+        elif found.round > 2 * self.model_round:  # early momentum would throw a late model off
+            state.memory = split_memory(state.memory)[0] or None
 
     async def skip_round(self) -> None:
         """Advance by one round without training, because the downloaded model already includes it."""

@@ -342,7 +342,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         for worker in () if self.clocks else absent:  # a resumed run begins with the saved clocks
             if worker in known and worker not in excluded:
                 self.clocks.admit(worker)
-        slowest = self.clocks.slowest
+        slowest = self.clocks.slowest if self.clocks else max(known.values(), default=0)  # the others may return
         for worker in absent:
             is_due = worker not in excluded or excluded[worker].until <= self.state.round + 1
             if is_due and worker not in self.clocks:
