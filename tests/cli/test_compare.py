@@ -210,3 +210,56 @@ def test_no_seeds(text: str) -> None:
 def test_all_leaves_out_the_personalized_architectures_which_change_the_test() -> None:
     labels = set(_name_builders(["all"]))
     assert {"fedavg", "moon", "dpsgd"} <= labels and labels.isdisjoint({"ditto", "fedrep", "ifca", "local-only"})
+
+
+OWN_PARTS = """
+from sklearn.linear_model import SGDClassifier
+
+from rolecall.learn import SklearnModel, Transform
+
+
+class Flaky(Transform):
+    def on_client(self, change, context):
+        if context.client == "client1":
+            raise RuntimeError("its disk is full")
+        return change
+
+
+class Broken(Transform):
+    def on_server(self, change, context):
+        raise RuntimeError("a bug")
+
+
+def make():
+    return SklearnModel(SGDClassifier(loss="log_loss", learning_rate="constant", eta0=0.003), inputs=64, classes=10)
+"""
+
+
+@pytest.fixture
+def own_parts(tmp_path, monkeypatch):
+    (tmp_path / "compared_parts.py").write_text(OWN_PARTS)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield
+    sys.modules.pop("compared_parts", None)
+
+
+@pytest.mark.integration
+def test_warnings_of_a_run_are_shown_and_finished_runs_outlast_a_failure(rolecall, own_parts, tmp_path):
+    Comparison([]).save(tmp_path / "comparison.json")
+    options = ("--set", "fraction=1.0", "--set", "a:transforms=compared_parts:Flaky", "--seeds", "1", "--out", tmp_path)
+    done = rolecall("compare", "a=fedavg", "b=fedavg", *TINY, *options, "--set", "b:transforms=compared_parts:Broken")
+    assert done.code != 0
+    assert "warning: a, seed 0: client1/trainer failed in round 1: RuntimeError: its disk is full" in done.err
+    assert [run.contender for run in Comparison.load(tmp_path).runs] == ["a"]
+    (tmp_path / "comparison.json").unlink()
+    assert [run.contender for run in Comparison.load(tmp_path).runs] == ["a"]
+
+
+@pytest.mark.integration
+def test_model_keeps_its_own_learning_rate(rolecall, own_parts):
+    def measure(*more):
+        command = ("compare", "fedavg", *TINY, "--model", "compared_parts:make", "--seeds", "1", "--points", "1")
+        return rolecall(*command, "--format", "jsonl", *more).of("compared")[0]["loss"]
+
+    assert measure() == measure("--lr", "0.003")

@@ -110,7 +110,9 @@ def compare(
     stop_at_target: Annotated[
         bool, typer.Option("--stop-at-target", show_default=False, help="End each run once it reaches --target.")
     ] = False,
-    lr: Annotated[float | None, typer.Option("--lr", metavar="X", help="Learning rate. Default: 0.1.")] = None,
+    lr: Annotated[
+        float | None, typer.Option("--lr", metavar="X", help="Learning rate. Default: the model's own, or 0.1.")
+    ] = None,
     batch_size: Annotated[
         int | None, typer.Option("--batch-size", metavar="N", min=1, help="Batch size. Default: 32.")
     ] = None,
@@ -169,11 +171,14 @@ def compare(
 
     Example:  rolecall compare fedavg etree gossip --dataset digits --model mlp --partition iid --rounds 20
     """
-    from rolecall.comparing.api import check_measuring, check_target, choose_budget
+    from msgspec import structs
+
+    from rolecall.architectures.base.families.model_checks import has_own_lr
+    from rolecall.comparing.api import check_measuring, check_target, choose_budget, warn_of_sampled_target
     from rolecall.comparing.comparison import Amount
     from rolecall.comparing.plots import require_format
     from rolecall.comparing.runner import ComparisonRunner, ReportSettings
-    from rolecall.comparing.workload import Workload, model_for, total_samples
+    from rolecall.comparing.workload import Workload, model_for, model_of, total_samples
     from rolecall.learn.data.loading import load
 
     with command(format, debug) as printer:
@@ -212,6 +217,8 @@ def compare(
             batch_size=32 if batch_size is None and not tuned else batch_size,
             tuned=tuned,
         )
+        if lr is None and has_own_lr(model_of(work)):
+            work = structs.replace(work, lr=None)
         if rounds is not None or share is not None or (samples, seconds, sent) == (None, None, None):
             if (samples, seconds, sent) != (None, None, None):
                 hint = "Give one of --rounds, --samples, --seconds and --bytes"
@@ -227,6 +234,8 @@ def compare(
         )
         specs = run_specs(names, overrides or [], vary or [], seeds_of(seeds), work, amount, main_metric)
         check_target(target, specs[0].main_metric or "max accuracy")  # named datasets have classes
+        if not specs[0].amount.on_clients:
+            warn_of_sampled_target(target, test_samples, dataset)
         stopped = ComparisonRunner(specs, out, jobs, printer, report).run()
         raise typer.Exit(int(ExitCode.STOPPED if stopped else ExitCode.OK))
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import nullcontext
 from functools import partial
 from numbers import Integral, Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
 
 from rolecall.app.resolution import deployment
 from rolecall.app.seeding import seed_models
@@ -47,6 +49,7 @@ from rolecall.core.scores import MainMetric
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Scorable, load, test_set
 from rolecall.learn.data.items import dataset_of
+from rolecall.learn.data.loading import about
 from rolecall.learn.data.tables import pool_single_table
 
 if TYPE_CHECKING:
@@ -147,6 +150,8 @@ def compare(
     if not on_clients and test is None and getattr(data, "held_out", None) is None:
         on_clients = not any(has_test_data(build_application(each, work, seeds[0])) for each in variants)
     check_target(target, main_metric)
+    if not on_clients:
+        warn_of_sampled_target(target, test_samples, test)
 
     def check_point(point: Point) -> None:
         if point.accuracy is not None:  # only a test shows what the default metric is
@@ -164,6 +169,7 @@ def compare(
                 options=varied,
                 unprotected=variant.unprotected,
                 main_metric=main_metric,
+                on_clients=on_clients,
             )
             own_rounds = variant.options.get("rounds", variant.contender.bound.get("rounds", budget))
             amount = own_rounds if unit == "round" else budget
@@ -187,6 +193,8 @@ def compare(
                     if recording is not None:
                         recording.finish(measured.points, models, measured.wall_s)
                 runs.append(run(points=measured.points, wall_s=measured.wall_s, models=models if keep_models else {}))
+                if unit == "round" and seed == seeds[0] and not (target and stop_at_target):
+                    _warn_of_other_rounds(runs[-1], amount)
             except ApplicationFailed as failure:
                 if not keep_going:
                     failure.add_note(f"In the run {name!r} with seed {seed}. keep_going=True lets the others run.")
@@ -304,6 +312,21 @@ def check_target(target: float | None, main_metric: str | None) -> None:
         raise ConfigError("compare", f"the target is {target}", hint=hint)
 
 
+def warn_of_sampled_target(target: float | None, test_samples: int, test: object) -> None:
+    """Warn if a target is read from a sample of the test data. All seeds share its error, so their mean has it too."""
+    size = about(test).test if isinstance(test, str) else len(test) if isinstance(test, Sized) else 0
+    if target is not None and test_samples < size:
+        text = "compare: the cost to the target is read from %d of the %d test samples, and can be far off. %s."
+        logger.warning(text, test_samples, size, f"For the exact one, give test_samples={size} or --test-samples")
+
+
+def _warn_of_other_rounds(run: ComparedRun, rounds: float) -> None:
+    last = run.points[-1] if run.points else None
+    if last and last.round is not None and last.epsilon is None and abs(last.round - rounds) >= 1:
+        text = "compare: %s ran %g rounds instead of %g. Let its builder take `rounds` and pass it on."
+        logger.warning(text, run.name, last.round, rounds)
+
+
 def _is_number(value: Any, kind: type, *, above: float) -> bool:
     return isinstance(value, kind) and above < float(value) < math.inf  # type: ignore[arg-type]
 
@@ -355,4 +378,5 @@ def _unique_labels(variants: Sequence[Variant]) -> list[str]:
 
 
 def _recorded(value: Any) -> Any:
+    value = value.item() if isinstance(value, np.number | np.bool_) else value
     return value if value is None or type(value) in (bool, int, float) else describe(value)

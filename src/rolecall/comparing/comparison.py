@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -23,6 +24,7 @@ from rolecall.comparing.runs import ComparedRun
 from rolecall.comparing.workload import Workload, application, apply_dataset, read_overrides, shared_work
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import write_whole
+from rolecall.learn.data.sources import ENVIRONMENT
 from rolecall.observe.run_directory import versions
 
 METHOD: Final = 2
@@ -80,6 +82,8 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
         parts = [METHOD, tree, msgspec.to_builtins(self.work), msgspec.to_builtins(self.amount), sources(own)]
         if objects.table:  # other applications keep their keys
             parts.append(objects.digest())
+        if data_dir := os.environ.get(ENVIRONMENT):
+            parts.append(os.fsencode(data_dir))
         if file := builder_file(self.architecture):
             parts.append(file.read_bytes())
         return hashlib.blake2b(json.encode(parts, order="sorted"), digest_size=8).hexdigest()
@@ -111,6 +115,7 @@ def run_of(spec: RunSpec, **outcome: Any) -> ComparedRun:
         options=options,
         unprotected=spec.unprotected,
         main_metric=spec.main_metric,
+        on_clients=spec.amount.on_clients,
         **outcome,
     )
 
@@ -157,10 +162,16 @@ class Store:
         write_whole(self.path(result.spec, result.key), [content])
 
 
-def execute(spec: RunSpec, key: str, on_point: Callable[[Point], None] = lambda point: None) -> Result:
+def execute(
+    spec: RunSpec,
+    key: str,
+    on_point: Callable[[Point], None] = lambda point: None,
+    on_built: Callable[[], None] = lambda: None,
+) -> Result:
     """Carry out a run in this process; see `measure` for the errors."""
     app = spec.app()
     validate(app)
     work = shared_work(apply_dataset(spec.work, spec.overrides)[0])
+    on_built()
     measured = measure_application(app, work, on_point, **msgspec.structs.asdict(spec.amount))
     return Result(key=key, spec=spec, measured=measured, versions=versions())

@@ -120,6 +120,9 @@ def plan_variants(
     for key, values in vary.items():
         if isinstance(values, str) or not len(values):
             raise ConfigError(f"vary {key}", f"found {values!r}, expected a list of values")
+    for each in contenders:
+        if each.bound.get("early_stopping") is not None:
+            _split_by_name({f"{each.name}:early_stopping": None}, names)  # which refuses it
     general_settings, own_settings = _split_by_name(settings, names)
     general_vary, own_vary = _split_by_name(vary, names)
     general = {**general_settings, **{key: values[0] for key, values in general_vary.items()}}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import logging
 import math
 from collections.abc import Iterable, Sequence
 from numbers import Number
@@ -73,6 +74,9 @@ class Comparison:
         if self._main != other._main and all(any(run.points for run in each.runs) for each in (self, other)):
             problem = f"their main metrics differ: {self._main} and {other._main}"
             raise ConfigError("Comparison + Comparison", problem, hint="Change one with with_main_metric()")
+        if {run.on_clients for run in (*self.runs, *other.runs)} >= {True, False}:
+            text = "compare: scores on the clients' held-out data and on the test data are not comparable. %s."
+            logging.getLogger(__name__).warning(text, "Run these contenders in one comparison")
         runs: dict[tuple[str, int], ComparedRun] = {}
         for run in (*self.runs, *other.runs):
             if runs.setdefault((run.name, run.seed), run).points != run.points:

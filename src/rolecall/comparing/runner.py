@@ -1,18 +1,20 @@
 """Carry out the runs of `rolecall compare` in worker processes, and print the results.
 
-A worker reads a `RunSpec` and its key from each line of stdin, writes the points that it reaches to stdout as lines of
+A worker reads a `RunSpec` and its key from each line of stdin, writes its points and warnings to stdout as lines of
 JSON, and saves the result in the directory. It ends with its input, or when nobody reads its output.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import subprocess
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, TextIO
@@ -29,11 +31,13 @@ from rolecall.comparing.plots import Spread
 from rolecall.comparing.points import choose_metric
 from rolecall.comparing.results import Comparison
 from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency, RolecallError
+from rolecall.core.records import sound_text
 from rolecall.observe.events import Failure, Printer, printable
 from rolecall.observe.failures import failure_of
 from rolecall.runtime.hosting.event_loop import handled, list_stop_signals
 
 _LAST_CHARACTERS = 2_000
+_SUMMARY_FILES = ("comparison.csv", "comparison.json")
 
 
 class RunFailed(RolecallError):
@@ -69,6 +73,7 @@ class ComparisonRunner:
         self._report = report
         self._store = Store(directory)
         self._errors: dict[RunSpec, str] = {}
+        self._warned: set[tuple[str, str]] = set()
         self._done = 0
         self._interrupted = False
 
@@ -84,9 +89,13 @@ class ComparisonRunner:
         stored = f", {self._done} of them already finished" if self._done else ""
         facts = {"runs": total, "done": self._done, "out": str(self._store.directory)}
         self._printer.event("started", facts, f"{total} runs of {_budget(self._specs[0])} each{stored}")
+        for name in _SUMMARY_FILES:  # after a kill, they would pass for the results of this command
+            (self._store.directory / name).unlink(missing_ok=True)
         try:
             anyio.run(self._run, missing)
         except BaseExceptionGroup as group:
+            with suppress(RolecallError, OSError):
+                self._save_results()
             raise _first(group) from group
         self._print_results()
         return self._interrupted
@@ -131,8 +140,12 @@ class ComparisonRunner:
     async def _run_one(self, worker: _Worker, spec: RunSpec) -> None:
         await worker.send(spec, self._store.key(spec))
         kind, facts = await worker.receive()
-        while kind == "point":
-            self._on_point(spec, convert(facts, Point))
+        while kind in ("point", "warning"):
+            if kind == "point":
+                self._on_point(spec, convert(facts, Point))
+            elif (spec.label, facts) not in self._warned:
+                self._warned.add((spec.label, facts))
+                _warn(f"warning: {spec.label}, seed {spec.seed}: {facts}")
             kind, facts = await worker.receive()
         if kind != "done":
             failure = convert(facts, Failure)
@@ -153,7 +166,7 @@ class ComparisonRunner:
         facts = {"name": spec.label, "seed": spec.seed, **point.as_dict()}
         self._printer.event("point", facts, text + score)
 
-    def _print_results(self) -> None:
+    def _save_results(self) -> Comparison:
         runs = []
         for spec in self._specs:
             if spec in self._errors:
@@ -161,8 +174,13 @@ class ComparisonRunner:
             elif (result := self._store.find(spec)) is not None:
                 runs.append(result.as_run())
         comparison = Comparison(runs, self._report.target)
-        comparison.save(self._store.directory / "comparison.csv")
-        comparison.save(self._store.directory / "comparison.json")
+        for name in _SUMMARY_FILES:
+            comparison.save(self._store.directory / name)
+        return comparison
+
+    def _print_results(self) -> None:
+        comparison = self._save_results()
+        runs = comparison.runs
         shown = comparison if self._report.best is None else comparison.best(self._report.best)
         for row in shown.summary():
             facts = {**row, "spread": row["spread"] or 0.0, "virtual_s": row["time_s"]}
@@ -228,7 +246,7 @@ class _Worker:
             await self._process.stdin.send(json.encode([spec, key]) + b"\n")
 
     async def receive(self) -> tuple[str, Any]:
-        """Return the next message: `point`, `done`, `failed` for a failure of the application, or else `error`."""
+        """Return the next message: `point`, `warning`, `done`, `failed` if the application has, or else `error`."""
         async for line in self._lines:
             with suppress(DecodeError):  # what a library of the user's has printed past `sys.stdout`
                 return json.decode(line, type=tuple[str, Any])
@@ -252,6 +270,18 @@ def _warn(text: str) -> None:
 # -------------------------------------------------------------------------------------------------------------- worker
 
 
+class _WarningRelay(logging.Handler):
+    """Passes the text of each warning to a function."""
+
+    def __init__(self, send: Callable[[str], None]) -> None:
+        super().__init__(logging.WARNING)
+        self._send = send
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with suppress(BrokenPipeError):  # the next point ends the process
+            self._send(sound_text(record.getMessage()))
+
+
 def work(spec: RunSpec, key: str, store: Store, out: TextIO) -> None:
     """Carry out a run in this process, save its result, and say how it has ended."""
 
@@ -259,15 +289,19 @@ def work(spec: RunSpec, key: str, store: Store, out: TextIO) -> None:
         out.write(json.encode([kind, facts]).decode() + "\n")
         out.flush()
 
+    relay, logger = _WarningRelay(partial(write, "warning")), logging.getLogger("rolecall")
     try:
         with redirect_stdout(sys.stderr):
-            store.save(execute(spec, key, lambda point: write("point", point)))
+            # The command has built the application too, and has shown the warnings of that.
+            store.save(execute(spec, key, partial(write, "point"), on_built=partial(logger.addHandler, relay)))
     except BrokenPipeError:
         sys.exit(1)
     except Exception as error:
         write("failed" if isinstance(error, ApplicationFailed) else "error", failure_of(error))
     else:
         write("done", None)
+    finally:
+        logger.removeHandler(relay)
 
 
 if __name__ == "__main__":

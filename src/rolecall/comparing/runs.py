@@ -35,6 +35,7 @@ class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
         main_metric: the main metric with its direction, such as `max f1`, if one was named.
         models: with `keep_models=True`, the models of the last point by role: the server's, or each peer's, or each
             client's personal one. `Comparison.save` omits them.
+        on_clients: whether its scores are those on the clients' held-out data; None if an earlier release has saved it.
     """
 
     name: str
@@ -47,6 +48,7 @@ class ComparedRun(msgspec.Struct, frozen=True, kw_only=True):
     unprotected: tuple[str, ...] = ()
     main_metric: str | None = None
     models: dict[str, Tensors] = {}
+    on_clients: bool | None = None
 
     def reach(self, target: float) -> Point | None:
         """Return the first point whose main metric is at least as good as `target`, or None."""
@@ -84,6 +86,7 @@ class _StoredSpec(msgspec.Struct):
     label: str
     architecture: str
     seed: int
+    contender: str | None = None
     unprotected: tuple[str, ...] = ()
     main_metric: str | None = None
 
@@ -110,8 +113,8 @@ def read_runs(directory: Path) -> list[ComparedRun]:
     for path in sorted(directory.glob("*-seed*-*.json")):
         stored = read_json(path, _StoredRun, "a result file", "Remove it")
         spec, measured = stored.spec, stored.measured
-        names: dict[str, Any] = {"name": spec.label, "contender": spec.architecture, "seed": spec.seed}
-        names["main_metric"] = spec.main_metric
+        names: dict[str, Any] = {"name": spec.label, "contender": spec.contender or spec.architecture}
+        names |= {"seed": spec.seed, "main_metric": spec.main_metric}
         runs.append(ComparedRun(**names, points=measured.points, wall_s=measured.wall_s, unprotected=spec.unprotected))
     if not runs:
         raise DataError(directory, "there are no results of rolecall compare in it")

@@ -7,9 +7,10 @@ from contextlib import suppress
 from inspect import isfunction
 from typing import Any, Final
 
+from rolecall.app.spec import ElementSpec
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.core.annotations import signature_of
-from rolecall.core.randomness import PrivateRandom
+from rolecall.core.randomness import PrivateRandom, is_packaged
 from rolecall.learn.adapters.keras_model import KerasModel, is_keras_model
 
 _ADAPTED: Final = frozenset({"keras", "KerasModel", "JaxModel", "SklearnModel"})
@@ -21,6 +22,8 @@ def _find_own_lr(model: Any) -> float | None:
     A torch module can be large, so a function is called only if it names an adapter or Keras has been imported. If one
     is missed, the adapter warns that its learning rate was replaced.
     """
+    if isinstance(model, ElementSpec) and is_packaged(model.factory):  # as `model_element` returns it
+        model = model.options.get("make")
     function = getattr(model, "func", model)
     if isfunction(function) and ("keras" in sys.modules or _ADAPTED.intersection(function.__code__.co_names)):
         required = [name for name, each in signature_of(model).parameters.items() if each.default is each.empty]

@@ -1,0 +1,64 @@
+"""A comparison says when its numbers are not what was asked for."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+
+import numpy as np
+import pytest
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures import fedavg, local_only
+from rolecall.cli.compare import run_specs
+from rolecall.comparing import Comparison
+from rolecall.comparing.comparison import Amount
+from rolecall.comparing.workload import Workload
+from rolecall.errors import ConfigError
+from rolecall.learn import LogisticRegression
+
+compare = partial(rc.compare, model=LogisticRegression, data="digits", seeds=1, clients=2, points=1, rounds=2)
+
+
+def pinned(model, data, **options):
+    return fedavg.app(model, data, rounds=3, **options)
+
+
+def test_warning_for_a_builder_that_ignores_the_budget_of_rounds(caplog):
+    compare([fedavg, pinned, "gossip", "asp"])
+    [warning] = [each.message for each in caplog.records if "rounds instead of" in each.message]
+    assert "pinned ran 3 rounds instead of 2" in warning
+
+
+@pytest.mark.parametrize(("test_samples", "warnings"), [(50, 1), (2_000, 0)])
+def test_warning_for_a_target_on_a_sample_of_the_test_data(test_samples, warnings, caplog):
+    compare([fedavg], target=0.5, test_samples=test_samples)
+    assert caplog.text.count("the cost to the target") == warnings
+
+
+def test_warning_for_joining_global_and_personal_scores(tmp_path, caplog):
+    compare([local_only]).save(tmp_path / "personal.json")
+    common = compare([fedavg])
+    assert len((common + compare(["fedsgd"])).runs) == 2
+    assert "not comparable" not in caplog.text
+    assert len((common + Comparison.load(tmp_path / "personal.json")).runs) == 2
+    assert "not comparable" in caplog.text
+
+
+def test_swept_numpy_numbers_stay_numbers():
+    comparison = compare([fedavg], vary={"lr": [0.5, *np.array([0.25])]})
+    assert [row["lr"] for row in comparison.summary()] == [0.5, 0.25]
+
+
+def test_early_stopping_in_a_partial_is_refused():
+    with pytest.raises(ConfigError, match="cannot be set in a comparison"):
+        compare([partial(fedavg.app, early_stopping=rc.learn.EarlyStopping(patience=1))])
+
+
+def test_results_of_another_data_directory_are_not_reused(monkeypatch, tmp_path):
+    work = Workload(dataset="digits", model="mlp", clients=2, partition="iid")
+    [spec] = run_specs(["fedavg"], [], [], [0], work, Amount(budget=10, every=10, test_samples=10))
+    first = spec.key
+    monkeypatch.setenv("ROLECALL_DATA", os.fspath(tmp_path))
+    assert structs.replace(spec).key != first
