@@ -133,7 +133,12 @@ def has_edges(role: rc.Role) -> bool:
 
 def tolerates_losses(role: rc.Role) -> bool:
     """Return whether a role has a deadline, or a configured policy under which the run survives a loss."""
-    return getattr(role, "deadline_s", None) is not None or _get_host(role).hosting.on_failure not in (None, "fail")
+    return getattr(role, "deadline_s", None) is not None or has_policy(role)
+
+
+def has_policy(role: rc.Role) -> bool:
+    """Return whether a role or its application has a configured policy under which the run survives a loss."""
+    return _get_host(role).hosting.on_failure not in (None, "fail")
 
 
 def get_work_ahead_check(role: rc.Role) -> Callable[[], bool]:
