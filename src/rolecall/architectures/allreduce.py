@@ -389,7 +389,10 @@ class StepCoordinator(Tolerant):
         formation = self._formation
         for _ in range(len(self.workers) + ATTEMPTS):
             await wait_for_majority(
-                self, lambda: [who for who in formation.lost if may_return(self, who)], lambda: len(self.workers)
+                self,
+                formation.lost,
+                lambda: [who for who in formation.lost if may_return(self, who)],
+                lambda: len(self.workers),
             )
             formation.has_changed, formation.is_aborted, formation.is_settled = False, False, True
             formation.readmit(self.state.round)

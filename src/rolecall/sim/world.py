@@ -126,7 +126,7 @@ class World:
         """Present if nodes have been left dormant."""
         self._throttled: dict[str, Device] = {}  # of closed clients, whose cores keep their credit
         self._forgotten = 0
-        self._restarts: dict[asyncio.Task[None], None] = {}
+        self._restarts: dict[asyncio.Task[None], str] = {}
         self._closing = False
 
     async def __aenter__(self) -> World:
@@ -444,8 +444,12 @@ class World:
         if self.node(name).alive:
             self.crash(name)
         task = self.loop.create_task(self._restart(self.node(name), state), name=f"restart {name}")
-        self._restarts[task] = None
+        self._restarts[task] = name
         task.add_done_callback(lambda done: self._restarts.pop(done, None))
+
+    def is_restarting(self, name: str) -> bool:
+        """Return whether a new incarnation of a node is being started."""
+        return name in self._restarts.values()
 
     async def _restart(self, before: SimulatedNode, state: StateKind) -> None:
         name = before.name

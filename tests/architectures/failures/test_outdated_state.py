@@ -28,11 +28,11 @@ def negated(outputs, targets):
     return -outputs.mean()
 
 
-def run_with_outages(app, outages, policy="rerun"):
+def run_with_outages(app, outages, policy="rerun", **recovery):
     """Return the history of a run in which nodes crash; `outages` has the time and the duration for each."""
 
     async def main():
-        async with rc.simulation(rc.with_policy(app, policy), heartbeat_timeout_s=1) as sim:
+        async with rc.simulation(rc.with_policy(app, policy, **recovery), heartbeat_timeout_s=1) as sim:
             for node, (at_s, for_s) in outages.items():
                 sim.at(at_s).crash(node, how="reset", for_s=for_s)
             return await sim.finished()

@@ -11,6 +11,7 @@ import rolecall as rc
 from rolecall.core.context import Priority, prioritized
 from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import is_packaged
+from rolecall.core.role import RESTARTING
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, seed_for
@@ -133,12 +134,12 @@ def has_edges(role: rc.Role) -> bool:
 
 def tolerates_losses(role: rc.Role) -> bool:
     """Return whether a role has a deadline, or a configured policy under which the run survives a loss."""
-    return getattr(role, "deadline_s", None) is not None or has_policy(role)
+    return getattr(role, "deadline_s", None) is not None or _get_host(role).hosting.on_failure not in (None, "fail")
 
 
-def has_policy(role: rc.Role) -> bool:
-    """Return whether a role or its application has a configured policy under which the run survives a loss."""
-    return _get_host(role).hosting.on_failure not in (None, "fail")
+def is_restarted(role: rc.Role) -> bool:
+    """Return whether a role has a policy that restarts it; then its peers probably have one too."""
+    return _get_host(role).hosting.on_failure in RESTARTING
 
 
 def get_work_ahead_check(role: rc.Role) -> Callable[[], bool]:

@@ -16,11 +16,11 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.host import is_newcomer, may_return
+from rolecall.architectures.base.host import is_newcomer, is_restarted, may_return
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.matchmaking import PATIENCE, Matchmaker
 from rolecall.architectures.base.peers.replicas import Replica
-from rolecall.architectures.base.tolerance import without_waiting
+from rolecall.architectures.base.tolerance import RETURN_WAIT_S, without_waiting
 from rolecall.core.errors import CallerError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS, split_memory
@@ -103,7 +103,7 @@ class RejoiningReplica(Replica):
             for who, greeting in (await call).items():
                 self._note_greeting(who, greeting)
         if absences.missing and not await self._can_follow_group():
-            await wait_for_majority(self, self._find_unreachable, self._count_reachable)
+            await wait_for_majority(self, absences.missing, self._find_unreachable, self._count_reachable)
         self.state.is_cut_off = bool(absences.missing) and self._count_reachable() < len(absences.missing)
         while absences.ahead:
             source = max(absences.ahead, key=absences.ahead.__getitem__)
@@ -289,10 +289,25 @@ class RejoiningReplica(Replica):
 
 
 async def wait_for_majority(
-    role: rc.Role, find_unreachable: Callable[[], Collection[rc.RoleId]], count_reachable: Callable[[], int]
+    role: rc.Role,
+    missing: Collection[rc.RoleId],
+    find_unreachable: Callable[[], Collection[rc.RoleId]],
+    count_reachable: Callable[[], int],
 ) -> None:
-    """Wait while more roles are unreachable than reachable; a minority would otherwise run ahead with its own model."""
-    if len(unreachable := find_unreachable()) > count_reachable():
-        role.logger.warning("is cut off from %d of its peers, and waits for them to return", len(unreachable))
-        while len(find_unreachable()) > count_reachable():  # noqa: ASYNC110 - giving up on a node is no event
+    """Wait while more roles are unreachable than reachable; a minority would otherwise run ahead with its own model.
+
+    Under a policy that restarts roles, all that are `missing`, a collection that changes, count too for a while.
+    """
+    given_up: set[rc.RoleId] = vars(role).setdefault("_given_up", set())
+    given_up.intersection_update(missing)
+    end_s = anyio.current_time() + RETURN_WAIT_S
+
+    def count_awaited() -> int:
+        if anyio.current_time() >= end_s or not is_restarted(role):
+            given_up.update(missing)
+        return len({*find_unreachable(), *(who for who in missing if who not in given_up)})
+
+    if (count := count_awaited()) > count_reachable():
+        role.logger.warning("is cut off from %d of its peers, and waits for them to return", count)
+        while count_awaited() > count_reachable():  # noqa: ASYNC110 - giving up on a node is no event
             await anyio.sleep(MAJORITY_POLL_S)

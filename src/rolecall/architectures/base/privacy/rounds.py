@@ -273,9 +273,15 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
             self._name_fixed_buffers(params)
             if isinstance(self.privacy, CentralDP):
                 self._name_joint_hooks()
+        return await super().round(round, params)
+
+    async def _select(self, round: int) -> list[rc.RoleId]:
         if isinstance(self.privacy, CentralDP):
             self._population = list(self.clients)  # as the selector gets them; some may have left when it answers
-        return await super().round(round, params)
+            if not self._population:  # it would pass for an empty sample, and add noise alone
+                hint = "All clients are lost. To wait for them, give quorum=0, or min_clients_wait_s with min_clients"
+                raise rc.errors.QuorumMissed(f"{self.id}: round {round}", 1, 0, {}, hint=hint)
+        return await super()._select(round)
 
     async def select_testers(self) -> rc.Group[LocalTester]:
         """Extend a `ClientTester`: warn when clients are first asked for their scores."""

@@ -14,6 +14,7 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, ClassVar, Generic, NamedTuple
 
+import anyio
 import msgspec
 
 import rolecall as rc
@@ -24,6 +25,7 @@ from rolecall.architectures.base.host import get_work_ahead_check, warn_once
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator, GradientAggregator
 from rolecall.architectures.base.rounds.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import (
+    RETURN_WAIT_S,
     UPDATE_HOOKS,
     RoundHooks,
     Sent,
@@ -56,6 +58,9 @@ class RoundCoordinator(RoundHooks):
 
     model: Parametric = rc.element()
     state = rc.State(FederationState)
+    _clients_attribute: ClassVar[str | None] = None
+    """The relationship that has all roles that train."""
+    _most_clients = _skipped_in_a_row = 0
 
     rounds: int = options.ROUNDS
 
@@ -76,7 +81,27 @@ class RoundCoordinator(RoundHooks):
 
     async def _run_round(self, round: int, params: Tensors) -> Tensors:
         """Run a round; packaged extensions wrap this to act outside of all overrides of `round`."""
-        return await self.round(round, params)
+        empty_rounds = self._empty_rounds
+        await self._await_lost_clients(round)
+        params = await self.round(round, params)
+        self._skipped_in_a_row = self._skipped_in_a_row + 1 if self._empty_rounds > empty_rounds else 0
+        return params
+
+    async def _await_lost_clients(self, round: int) -> None:
+        """After two skipped rounds, wait for a lost client; the remaining rounds would be skipped in no time."""
+        if self._clients_attribute is None:
+            return
+        clients: rc.Group[Any] = getattr(self, self._clients_attribute)
+        self._most_clients = max(self._most_clients, count := len(clients))
+        if self._skipped_in_a_row < 2 or count == self._most_clients:
+            return
+        if not count:
+            return await self._await_member(clients, round)
+        self.logger.warning("round %d waits up to %g s for lost clients to return", round, RETURN_WAIT_S)
+        with anyio.move_on_after(RETURN_WAIT_S) as wait:
+            await clients.wait(count + 1)
+        if wait.cancelled_caught:
+            self._most_clients = count
 
     def _may_repeat_round(self, round: int) -> bool:
         """Return whether a round whose secure sum has failed can run again without exposing a client."""
@@ -116,6 +141,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     quorum: int | float = options.QUORUM
     deadline_s: float | None = options.DEADLINE_S
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
+    _clients_attribute: ClassVar[str | None] = "clients"
     _has_watched_aggregator = False
     _listed: tuple[tuple[rc.RoleId, ...], list[rc.RoleId], list[rc.RoleId]] | None = None
 

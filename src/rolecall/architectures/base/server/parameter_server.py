@@ -93,6 +93,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     jobs_done = 0
     _workers_in_round = 1
     _tasks: TaskGroup
+    _clients_attribute: ClassVar[str | None] = "trainers"
     receives: ClassVar[Pushed | None] = None
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
 
