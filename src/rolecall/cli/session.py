@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import sys
 import time
@@ -118,11 +119,13 @@ class _Session:
         self._reporter, self._out = reporter, sys.stdout
         self._settings = settings
         self._recording: Recording | None = None
+        self._load_warnings: list[tuple[str, str]] = []
         self._interrupts = Interrupts(notice=notify, last_words=self._last_words)
 
     def run(self, load: Callable[[], App]) -> ExitCode:
         """Validate and run the application; write and show its summary."""
         from rolecall.cli.resuming import still_applicable
+        from rolecall.engines.node.output import logged
         from rolecall.engines.recording import Recording, describe_run
         from rolecall.engines.run import check_membership, prepare, require_engine
         from rolecall.observe.run_directory import RunDirectory, RunOptions
@@ -132,7 +135,8 @@ class _Session:
         require_engine(settings.engine)  # before there is a run directory
         resumed = None if settings.resume is None else _checkpoint(settings.resume)
         seed = resumed.seed if resumed is not None and settings.seed is None else settings.seed
-        loaded, last = load(), settings.last_run
+        with logged(self._keep_warning):
+            loaded, last = load(), settings.last_run
         if last is not None and seed is None:
             seed = last.read_seed()
         earlier, new = (
@@ -178,6 +182,12 @@ class _Session:
         )
         self._show(lambda: self._reporter.finished(summary))
         return ExitCode.STOPPED if summary.status == "stopped" and app.until != "stopped" else ExitCode.OK
+
+    def _keep_warning(self, record: logging.LogRecord, text: str) -> None:
+        """Show a warning of the application's file now, and keep it for the log of the run."""
+        if record.levelno >= logging.WARNING:
+            notify(f"warning: {text}")
+            self._load_warnings.append((record.name, text))
 
     def _submit(self, deployed: Deployment) -> ExitCode:
         """Print or submit a Job that this process does not follow."""
@@ -255,6 +265,7 @@ class _Session:
 
     def _run(self, deployed: Deployment, recording: Recording) -> History:
         from rolecall.control.server import control_server
+        from rolecall.core.records import LogLine
         from rolecall.engines.handle import COMMAND_OPTIONS, FORWARDED_CONTROL
         from rolecall.engines.node.output import captured
         from rolecall.engines.recovery.checkpoints import stateless
@@ -274,6 +285,8 @@ class _Session:
 
             async def body(stop: anyio.Event) -> History:
                 log, run_dir = _RunLog(writer), str(directory.path.resolve())
+                for source, text in self._load_warnings:
+                    log.record(LogLine(0.0, "warning", source, text, printed=True))
                 COMMAND_OPTIONS.set(settings.recorded)
                 FORWARDED_CONTROL.set(partial(self._publish, deployed.app, run_dir))
                 unfinished = getattr(self._reporter, "unfinished", None)

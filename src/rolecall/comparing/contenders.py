@@ -54,9 +54,10 @@ class Contender:
     bound: Mapping[str, Any] = field(default_factory=dict)
 
     def defaults_beside(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the demo's options without its length of a round, if `options` give that in the other unit."""
+        """Return the demo's options without its length of a round, if `options` give that in another unit."""
         architecture, lengths = _architecture_of(self.builder), {"epochs", "local_steps"}
-        is_given = architecture is not None and bool(lengths & options.keys() & architecture.keywords.keys())
+        given = {key for key in options.keys() & {*lengths, "budget_s"} if read_option(key, options[key]) is not None}
+        is_given = architecture is not None and bool(given & architecture.keywords.keys())
         return {key: value for key, value in self.defaults.items() if not (is_given and key in lengths)}
 
 

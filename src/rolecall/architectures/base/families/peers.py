@@ -59,9 +59,11 @@ class TrainingSettings(Configurable):
 def _find_peer_replicas(related: Related, parameters: BuilderParameters) -> rc.Topology | str:
     """Return the workers to catch up from: the neighbours if the nodes form a graph of a known kind, or else all."""
     for target in (target for targets in related.values() for target in targets.values()):
-        graph = parameters.values.get("topology", target.topology) if isinstance(target, rc.Topology) else None
+        if not isinstance(target, rc.Topology):
+            continue
+        graph = parameters.values.get("topology", target.topology)
         if isinstance(graph, str) and graph.partition("(")[0] in _SPARSE_GRAPHS and "$" not in graph:
-            return rc.Topology(graph, of="node*/worker")
+            return rc.Topology(target.topology, of="node*/worker")  # a reference, which `--set` changes
     return "node*/worker"
 
 
