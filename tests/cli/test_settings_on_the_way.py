@@ -1,5 +1,7 @@
 """A setting or a warning is not lost between a builder, the command line and the run directory."""
 
+from __future__ import annotations
+
 import pytest
 
 import rolecall as rc

@@ -69,7 +69,8 @@ class Update(msgspec.Struct, frozen=True, omit_defaults=True):
     metrics: dict[str, float] = {}
     extra: Tensors = NO_TENSORS
 
-    __post_init__ = _unwrap_numbers
+    def __post_init__(self) -> None:
+        _unwrap_numbers(self)
 
 
 class Gradient(msgspec.Struct, frozen=True):
@@ -86,7 +87,8 @@ class Gradient(msgspec.Struct, frozen=True):
     loss: float | None
     buffers: Tensors = NO_TENSORS
 
-    __post_init__ = _unwrap_numbers
+    def __post_init__(self) -> None:
+        _unwrap_numbers(self)
 
 
 class Trained(msgspec.Struct, frozen=True):
@@ -195,7 +197,8 @@ class Score(msgspec.Struct, frozen=True, omit_defaults=True):
     labels: int | None = None
     states: Tensors = NO_TENSORS
 
-    __post_init__ = _unwrap_numbers
+    def __post_init__(self) -> None:
+        _unwrap_numbers(self)
 
 
 @runtime_checkable

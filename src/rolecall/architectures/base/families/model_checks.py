@@ -16,14 +16,18 @@ from rolecall.learn.adapters.keras_model import KerasModel, is_keras_model
 _ADAPTED: Final = frozenset({"keras", "KerasModel", "JaxModel", "SklearnModel"})
 
 
+def _unwrap_element(model: object) -> Any:
+    """Return what `model_element` was given, or any other model as it is."""
+    return model.options.get("make") if isinstance(model, ElementSpec) and is_packaged(model.factory) else model
+
+
 def _find_own_lr(model: Any) -> float | None:
     """Return the `default_lr` of a model, or of a sample from a function that makes one.
 
     A torch module can be large, so a function is called only if it names an adapter or Keras has been imported. If one
     is missed, the adapter warns that its learning rate was replaced.
     """
-    if isinstance(model, ElementSpec) and is_packaged(model.factory):  # as `model_element` returns it
-        model = model.options.get("make")
+    model = _unwrap_element(model)
     function = getattr(model, "func", model)
     if isfunction(function) and ("keras" in sys.modules or _ADAPTED.intersection(function.__code__.co_names)):
         required = [name for name, each in signature_of(model).parameters.items() if each.default is each.empty]
