@@ -31,6 +31,11 @@ def test_override_of_the_topology_also_changes_whom_peers_download_from(builder)
     assert rc.simulate(find_sources, seed=1, threads="inline") == {"node1", "node3"}
 
 
+def test_topology_of_gossip_can_be_overridden_with_one_that_changes():
+    app = gossip.app(LogisticRegression, "digits", clients=5, rounds=2, topology="ring")
+    assert rc.run_sync(app, engine="sim", overrides=["topology=dynamic(regular(2))"]).status == "ok"
+
+
 def test_length_of_a_demos_round_gives_way_to_a_budget_but_not_to_null():
     assert packaged("prsgd", overrides=["budget_s=3"]).parameters["local_steps"] == 1000
     assert packaged("diloco", overrides=["epochs=null"]).parameters == packaged("diloco").parameters

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
+import struct
 from functools import partial
 
 import numpy as np
 import pytest
-from msgspec import structs
+import torch
 
 import rolecall as rc
 from rolecall.architectures import fedavg, local_only
@@ -17,6 +19,7 @@ from rolecall.comparing.comparison import Amount
 from rolecall.comparing.workload import Workload
 from rolecall.errors import ConfigError
 from rolecall.learn import LogisticRegression
+from rolecall.learn.data.loading import forget
 
 compare = partial(rc.compare, model=LogisticRegression, data="digits", seeds=1, clients=2, points=1, rounds=2)
 
@@ -56,9 +59,29 @@ def test_early_stopping_in_a_partial_is_refused():
         compare([partial(fedavg.app, early_stopping=rc.learn.EarlyStopping(patience=1))])
 
 
-def test_results_of_another_data_directory_are_not_reused(monkeypatch, tmp_path):
-    work = Workload(dataset="digits", model="mlp", clients=2, partition="iid")
-    [spec] = run_specs(["fedavg"], [], [], [0], work, Amount(budget=10, every=10, test_samples=10))
-    first = spec.key
-    monkeypatch.setenv("ROLECALL_DATA", os.fspath(tmp_path))
-    assert structs.replace(spec).key != first
+def test_target_with_a_loader_as_test_data(caplog):
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(samples)
+
+    samples = torch.utils.data.TensorDataset(torch.zeros(30, 1, 8, 8), torch.zeros(30, dtype=torch.long))
+    for data in Stream(), samples:
+        compare([fedavg], target=0.5, test_samples=10, test=torch.utils.data.DataLoader(data, batch_size=8))
+    assert caplog.text.count("10 of the 30 test samples") == 1
+
+
+def test_results_are_reused_only_for_the_same_data(monkeypatch, tmp_path):
+    def find_key(directory, label):
+        (files := tmp_path / directory / "mnist").mkdir(parents=True)
+        for part, count in ("train", 60_000), ("t10k", 10_000):
+            images = struct.pack(">4i", 2051, count, 28, 28) + bytes(count * 784)
+            (files / f"{part}-images-idx3-ubyte").write_bytes(images)
+            (files / f"{part}-labels-idx1-ubyte").write_bytes(struct.pack(">2i", 2049, count) + bytes([label]) * count)
+        monkeypatch.setenv("ROLECALL_DATA", os.fspath(tmp_path / directory))
+        work = Workload(dataset="mnist", model="mlp", clients=2, partition="iid")
+        key = run_specs(["fedavg"], [], [], [0], work, Amount(budget=10, every=10, test_samples=10))[0].key
+        shutil.rmtree(files)
+        forget()
+        return key
+
+    assert find_key("first", 0) == find_key("copy", 0) != find_key("other", 1)

@@ -29,8 +29,9 @@ class Holder(rc.Role):
         (torch.nn.Linear(1, 1), {}, 1),
         (torch.nn.Linear(1, 1), {"initialize": copy.deepcopy}, 0),
         (torch.nn.Linear(1, 1).requires_grad_(False), {}, 0),
+        (torch.nn.Linear(1, 1).eval(), {}, 0),
     ],
-    ids=["shared", "copied", "frozen"],
+    ids=["shared", "copied", "frozen", "teacher"],
 )
 def test_warning_for_one_trainable_module_in_several_roles(net, options, warnings, caplog):
     holder = rc.RoleSpec(Holder, elements={"net": rc.ElementSpec(value=net, **options)})

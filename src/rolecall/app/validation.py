@@ -105,7 +105,8 @@ class _Relations:
             target = configured.get(target.alias, ("", f"{role.partition('/')[0]}/{target.alias}"))[1]
         if isinstance(target, Topology) and parse_changing(target.topology) is not None:
             node, _, name = role.partition("/")
-            if "changing_graph" not in self.app.roles[node][name].elements:
+            is_fine = wanted.name == "peer_replicas"  # it then has all peers, of which any can send its model
+            if not is_fine and "changing_graph" not in self.app.roles[node][name].elements:
                 text = f"{target.topology} is chosen during the run, and {role} takes only a fixed graph"
                 yield Problem(path, text, "Give a fixed topology, or use the builder dpsgd or gossip", role)
         members = self.members_of(target)

@@ -23,6 +23,7 @@ from rolecall.cli.options import discard, notify, report_errors, report_failure
 from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError
 from rolecall.observe.events import Failure, Format, Summary
 from rolecall.observe.failures import ExitCode, failure_of
+from rolecall.observe.warning_relay import relayed_warnings
 
 if TYPE_CHECKING:
     import anyio
@@ -119,13 +120,12 @@ class _Session:
         self._reporter, self._out = reporter, sys.stdout
         self._settings = settings
         self._recording: Recording | None = None
-        self._load_warnings: list[tuple[str, str]] = []
+        self._load_warnings: list[str] = []
         self._interrupts = Interrupts(notice=notify, last_words=self._last_words)
 
     def run(self, load: Callable[[], App]) -> ExitCode:
         """Validate and run the application; write and show its summary."""
         from rolecall.cli.resuming import still_applicable
-        from rolecall.engines.node.output import logged
         from rolecall.engines.recording import Recording, describe_run
         from rolecall.engines.run import check_membership, prepare, require_engine
         from rolecall.observe.run_directory import RunDirectory, RunOptions
@@ -135,7 +135,7 @@ class _Session:
         require_engine(settings.engine)  # before there is a run directory
         resumed = None if settings.resume is None else _checkpoint(settings.resume)
         seed = resumed.seed if resumed is not None and settings.seed is None else settings.seed
-        with logged(self._keep_warning):
+        with relayed_warnings(self._keep_warning):
             loaded, last = load(), settings.last_run
         if last is not None and seed is None:
             seed = last.read_seed()
@@ -183,11 +183,11 @@ class _Session:
         self._show(lambda: self._reporter.finished(summary))
         return ExitCode.STOPPED if summary.status == "stopped" and app.until != "stopped" else ExitCode.OK
 
-    def _keep_warning(self, record: logging.LogRecord, text: str) -> None:
-        """Show a warning of the application's file now, and keep it for the log of the run."""
-        if record.levelno >= logging.WARNING:
+    def _keep_warning(self, text: str) -> None:
+        """Show a warning of a builder now, unless the file has set up logging, and keep it for the log of the run."""
+        if not any(getattr(handler, "stream", None) in (sys.stdout, sys.stderr) for handler in logging.root.handlers):
             notify(f"warning: {text}")
-            self._load_warnings.append((record.name, text))
+        self._load_warnings.append(text)
 
     def _submit(self, deployed: Deployment) -> ExitCode:
         """Print or submit a Job that this process does not follow."""
@@ -285,8 +285,8 @@ class _Session:
 
             async def body(stop: anyio.Event) -> History:
                 log, run_dir = _RunLog(writer), str(directory.path.resolve())
-                for source, text in self._load_warnings:
-                    log.record(LogLine(0.0, "warning", source, text, printed=True))
+                for text in self._load_warnings:
+                    log.record(LogLine(0.0, "warning", "rolecall", text, printed=True))
                 COMMAND_OPTIONS.set(settings.recorded)
                 FORWARDED_CONTROL.set(partial(self._publish, deployed.app, run_dir))
                 unfinished = getattr(self._reporter, "unfinished", None)

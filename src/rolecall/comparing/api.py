@@ -314,10 +314,19 @@ def check_target(target: float | None, main_metric: str | None) -> None:
 
 def warn_of_sampled_target(target: float | None, test_samples: int, test: object) -> None:
     """Warn if a target is read from a sample of the test data. All seeds share its error, so their mean has it too."""
-    size = about(test).test if isinstance(test, str) else len(test) if isinstance(test, Sized) else 0
-    if target is not None and test_samples < size:
+    if target is not None and test_samples < (size := _count_test_samples(test)):
         text = "compare: the cost to the target is read from %d of the %d test samples, and can be far off. %s."
         logger.warning(text, test_samples, size, f"For the exact one, give test_samples={size} or --test-samples")
+
+
+def _count_test_samples(test: Any) -> int:
+    """Return the size of the largest test set, or 0 if it is not known without reading it."""
+    if isinstance(test, str):
+        return about(test).test
+    if isinstance(test, Mapping):
+        return max(map(_count_test_samples, test.values()), default=0)
+    samples = test.dataset if hasattr(test, "batch_sampler") else test  # the length of a loader counts batches
+    return len(samples) if isinstance(samples, Sized) else 0
 
 
 def _warn_of_other_rounds(run: ComparedRun, rounds: float) -> None:

@@ -6,10 +6,13 @@ import hashlib
 import os
 import re
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+import numpy as np
 from msgspec import json
 
 from rolecall.app.files import written
@@ -24,6 +27,7 @@ from rolecall.comparing.runs import ComparedRun
 from rolecall.comparing.workload import Workload, application, apply_dataset, read_overrides, shared_work
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import write_whole
+from rolecall.learn.data.loading import about, load
 from rolecall.learn.data.sources import ENVIRONMENT
 from rolecall.observe.run_directory import versions
 
@@ -82,11 +86,25 @@ class RunSpec(msgspec.Struct, frozen=True, kw_only=True):
         parts = [METHOD, tree, msgspec.to_builtins(self.work), msgspec.to_builtins(self.amount), sources(own)]
         if objects.table:  # other applications keep their keys
             parts.append(objects.digest())
-        if data_dir := os.environ.get(ENVIRONMENT):
-            parts.append(os.fsencode(data_dir))
+        if (data_dir := os.environ.get(ENVIRONMENT)) and (
+            data := _hash_data(apply_dataset(self.work, self.overrides)[0].dataset, data_dir)
+        ):
+            parts.append(data)
         if file := builder_file(self.architecture):
             parts.append(file.read_bytes())
         return hashlib.blake2b(json.encode(parts, order="sorted"), digest_size=8).hexdigest()
+
+
+@cache
+def _hash_data(name: str, data_dir: str) -> str | None:
+    """Return a hash of a dataset's contents if its files are in `data_dir`, which can hold a variant of it."""
+    if (found := about(name).found()) is None or not found.resolve().is_relative_to(Path(data_dir).resolve()):
+        return None
+    hashed = hashlib.blake2b(digest_size=8)
+    for data in load(name), load(name, "test"):
+        for array in data.x, data.y:
+            hashed.update(np.ascontiguousarray(array).data)
+    return hashed.hexdigest()
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -166,12 +184,12 @@ def execute(
     spec: RunSpec,
     key: str,
     on_point: Callable[[Point], None] = lambda point: None,
-    on_built: Callable[[], None] = lambda: None,
+    relay: AbstractContextManager[None] | None = None,
 ) -> Result:
     """Carry out a run in this process; see `measure` for the errors."""
     app = spec.app()
     validate(app)
     work = shared_work(apply_dataset(spec.work, spec.overrides)[0])
-    on_built()
-    measured = measure_application(app, work, on_point, **msgspec.structs.asdict(spec.amount))
+    with relay or nullcontext():  # not before, since the command has shown the warnings of the builder
+        measured = measure_application(app, work, on_point, **msgspec.structs.asdict(spec.amount))
     return Result(key=key, spec=spec, measured=measured, versions=versions())

@@ -7,11 +7,10 @@ JSON, and saves the result in the directory. It ends with its input, or when nob
 from __future__ import annotations
 
 import asyncio
-import logging
 import subprocess
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -31,9 +30,9 @@ from rolecall.comparing.plots import Spread
 from rolecall.comparing.points import choose_metric
 from rolecall.comparing.results import Comparison
 from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency, RolecallError
-from rolecall.core.records import sound_text
 from rolecall.observe.events import Failure, Printer, printable
 from rolecall.observe.failures import failure_of
+from rolecall.observe.warning_relay import relayed_warnings
 from rolecall.runtime.hosting.event_loop import handled, list_stop_signals
 
 _LAST_CHARACTERS = 2_000
@@ -89,7 +88,10 @@ class ComparisonRunner:
         stored = f", {self._done} of them already finished" if self._done else ""
         facts = {"runs": total, "done": self._done, "out": str(self._store.directory)}
         self._printer.event("started", facts, f"{total} runs of {_budget(self._specs[0])} each{stored}")
-        for name in _SUMMARY_FILES:  # after a kill, they would pass for the results of this command
+        for name in (
+            *_SUMMARY_FILES,
+            "comparison.png",
+        ):  # after a failure, they would pass for the results of this command
             (self._store.directory / name).unlink(missing_ok=True)
         try:
             anyio.run(self._run, missing)
@@ -270,18 +272,6 @@ def _warn(text: str) -> None:
 # -------------------------------------------------------------------------------------------------------------- worker
 
 
-class _WarningRelay(logging.Handler):
-    """Passes the text of each warning to a function."""
-
-    def __init__(self, send: Callable[[str], None]) -> None:
-        super().__init__(logging.WARNING)
-        self._send = send
-
-    def emit(self, record: logging.LogRecord) -> None:
-        with suppress(BrokenPipeError):  # the next point ends the process
-            self._send(sound_text(record.getMessage()))
-
-
 def work(spec: RunSpec, key: str, store: Store, out: TextIO) -> None:
     """Carry out a run in this process, save its result, and say how it has ended."""
 
@@ -289,19 +279,15 @@ def work(spec: RunSpec, key: str, store: Store, out: TextIO) -> None:
         out.write(json.encode([kind, facts]).decode() + "\n")
         out.flush()
 
-    relay, logger = _WarningRelay(partial(write, "warning")), logging.getLogger("rolecall")
     try:
         with redirect_stdout(sys.stderr):
-            # The command has built the application too, and has shown the warnings of that.
-            store.save(execute(spec, key, partial(write, "point"), on_built=partial(logger.addHandler, relay)))
+            store.save(execute(spec, key, partial(write, "point"), relayed_warnings(partial(write, "warning"))))
     except BrokenPipeError:
         sys.exit(1)
     except Exception as error:
         write("failed" if isinstance(error, ApplicationFailed) else "error", failure_of(error))
     else:
         write("done", None)
-    finally:
-        logger.removeHandler(relay)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypeAlias
 
 import numpy as np
+from msgspec import structs
 
 from rolecall.core.annotations import type_name
 from rolecall.core.errors import CallerError
@@ -47,6 +48,18 @@ def as_number(value: Any) -> float | None:
     except TypeError:
         return None
     return None if isinstance(found, str) else float(found)
+
+
+def unwrap_numbers(update: Update) -> Update:
+    """Return an update with floats for the tensors and numpy numbers in its loss and metrics, as other nodes get it."""
+
+    def unwrap(value: Any) -> Any:
+        return value if not hasattr(value, "item") or (number := as_number(value)) is None else number
+
+    metrics: object = update.metrics
+    if not isinstance(metrics, dict) or not any(hasattr(each, "item") for each in (update.loss, *metrics.values())):
+        return update
+    return structs.replace(update, loss=unwrap(update.loss), metrics={key: unwrap(x) for key, x in metrics.items()})
 
 
 def numbers(measured: Measured) -> dict[str, float]:

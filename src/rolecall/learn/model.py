@@ -42,19 +42,6 @@ __all__ = (
 NO_TENSORS = Tensors({})
 
 
-def _unwrap_numbers(measured: Any) -> None:
-    """Replace tensors and numpy numbers in the measurements by floats, as other nodes would receive them."""
-    for name in ("loss", "accuracy"):
-        if hasattr(value := getattr(measured, name, None), "item"):
-            msgspec.structs.force_setattr(measured, name, _unwrap_number(value))
-    if type(metrics := getattr(measured, "metrics", None)) is dict and {*map(type, metrics.values())} - {float, int}:
-        msgspec.structs.force_setattr(measured, "metrics", {name: _unwrap_number(x) for name, x in metrics.items()})
-
-
-def _unwrap_number(value: Any) -> Any:
-    return value.item() if getattr(value, "shape", None) in ((), (1,)) and hasattr(value, "item") else value
-
-
 class Update(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of local training: new parameters, the number of samples, and metrics.
 
@@ -68,9 +55,6 @@ class Update(msgspec.Struct, frozen=True, omit_defaults=True):
     loss: float | None = None
     metrics: dict[str, float] = {}
     extra: Tensors = NO_TENSORS
-
-    def __post_init__(self) -> None:
-        _unwrap_numbers(self)
 
 
 class Gradient(msgspec.Struct, frozen=True):
@@ -86,9 +70,6 @@ class Gradient(msgspec.Struct, frozen=True):
     samples: int
     loss: float | None
     buffers: Tensors = NO_TENSORS
-
-    def __post_init__(self) -> None:
-        _unwrap_numbers(self)
 
 
 class Trained(msgspec.Struct, frozen=True):
@@ -196,9 +177,6 @@ class Score(msgspec.Struct, frozen=True, omit_defaults=True):
     metrics: dict[str, float] = {}
     labels: int | None = None
     states: Tensors = NO_TENSORS
-
-    def __post_init__(self) -> None:
-        _unwrap_numbers(self)
 
 
 @runtime_checkable

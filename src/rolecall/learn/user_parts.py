@@ -21,7 +21,7 @@ def call_part(part: object, cure: str, function: Callable[..., T], *args: Any) -
     with watch_imported() as watch:
         result = function(*args)
     for used in sorted(watch.used):
-        name = getattr(part, "__name__", type(part).__name__)
+        name = getattr(getattr(part, "func", part), "__name__", type(part).__name__)
         problem = f"{name}, or code in another thread, has used the global generator of {used}"
         warn_once(f"{problem}, so the run's seed may not reproduce the results. {cure}.")
     return result

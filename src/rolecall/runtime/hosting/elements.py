@@ -411,8 +411,8 @@ class _Builder:
             self._copied_bytes = _count_copied_bytes(self._declared.name, self._source, node.cache)
             value = await self._build(self._seed)
             if other := node.cache.find_other_owner(value, self._instance.id):
-                text = "%s is the same %s as that of %s, so the roles of a process train one module. %s."
-                hint = "Give a class or a factory, or add initialize=copy.deepcopy"
+                text = "%s is the same %s as that of %s, so the roles of a process share any change to it. %s."
+                hint = "If they train it, give a class or a factory, or add initialize=copy.deepcopy"
                 self._instance.role.logger.warning(text, self.where, type(value).__name__, other, hint)
             if self._copied_bytes is not None:
                 await self._track_copy(value)

@@ -108,7 +108,7 @@ class RunCache:
         if (owner := self._module_owners.setdefault(module, role)) in (role, None):
             return None
         self._module_owners[module] = None
-        return owner if any(each.requires_grad for each in module.parameters()) else None
+        return owner if module.training and any(each.requires_grad for each in module.parameters()) else None
 
     def replica(self, slot: str, key: Callable[[], str]) -> Any | None:
         """Return a replica of the element with this specification, or None if it has to be built."""

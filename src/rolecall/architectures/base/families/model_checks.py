@@ -18,7 +18,9 @@ _ADAPTED: Final = frozenset({"keras", "KerasModel", "JaxModel", "SklearnModel"})
 
 def _unwrap_element(model: object) -> Any:
     """Return what `model_element` was given, or any other model as it is."""
-    return model.options.get("make") if isinstance(model, ElementSpec) and is_packaged(model.factory) else model
+    if isinstance(model, ElementSpec) and is_packaged(model.factory):
+        return model.class_ or model.options.get("make")
+    return model
 
 
 def _find_own_lr(model: Any) -> float | None:

@@ -23,7 +23,7 @@ from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.options import added_later, constructor_options
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
-from rolecall.learn.metrics import numbers
+from rolecall.learn.metrics import numbers, unwrap_numbers
 from rolecall.learn.model import computation, resolve_batch_size
 from rolecall.learn.transforms import Stage
 
@@ -214,7 +214,7 @@ class Trainer(Learner, LocalTester):
         with self.busy():
             self.round, self._samples_read, self._extra_samples = round, None, 0
             seed = self.seed("fit", round) if self._given_local_steps is None else self.seed("batches")
-            update = await self.fitted(params, self._complete_step(step), seed=seed)
+            update = unwrap_numbers(await self.fitted(params, self._complete_step(step), seed=seed))
         if self._given_local_steps is not None and self._samples_read is None:
             self._require_own_local_steps()
         samples = samples if self._samples_read is None else self._samples_read  # type: ignore[redundant-expr]
@@ -379,7 +379,7 @@ class PlannedTrainer(Trainer, takes="keep_optimizer"):
             while (step := self.plan.next(round, results)) is not None:
                 purpose = "fit" if not results else f"fit {len(results)}"
                 step = self._complete_step(step)
-                update = await self.fitted(params, step, seed=self.seed(purpose, round))
+                update = unwrap_numbers(await self.fitted(params, step, seed=self.seed(purpose, round)))
                 params = update.params
                 loss = math.nan if update.loss is None else update.loss
                 read = step.epochs * count_samples(self.model, self.data, step.batch_size).epoch
