@@ -455,6 +455,7 @@ class World:
         name = before.name
         try:
             self.note(name, "restart", state=state)
+            self.loop.scheduler.resume(name)  # a pause while it was down was not that of this incarnation
             node = self._add(before.spec, before.incarnation + 1, before.disk)
             node.is_client, node.stays_open = before.is_client, True
             await self._open(node)

@@ -8,7 +8,7 @@ import torch
 
 import rolecall as rc
 from rolecall.architectures import allreduce, epidemic, fedavg, gossip, gossip_pga, hfl, moshpit, ps
-from rolecall.learn import Krum, TorchModel
+from rolecall.learn import ArrayDataset, Krum, TorchModel, Transform
 from rolecall.learn.privacy import CentralDP
 
 from .test_outdated_state import make_constant, run_with_outages
@@ -71,3 +71,28 @@ def test_lone_survivor_continues_if_nobody_returns():
 def test_node_whose_crash_ends_with_the_backoff_of_its_restart_returns():
     history = run_with_outages(build(fedavg, rounds=50, lr=0.2), {"client1": (0.3, 1)})
     assert history.last("clients") == 6
+
+
+def test_private_rounds_wait_while_most_clients_are_away():
+    class Watching(Transform):
+        def on_result(self, change, context):
+            noise.append(change.flat.std())
+            return change
+
+    noise, data = [], ArrayDataset(np.ones((8, 500), "f"), np.ones((8, 1), "f"))
+    options = {"lr": 0.0, "rounds": 12, "fraction": 0.5, "quorum": 0, "privacy": PRIVACY, "transforms": [Watching()]}
+    model = TorchModel(torch.nn.Linear(500, 1), loss="mse")
+    app = fedavg.app(model, [data] * 12, test=data, devices=[1], seed=1, **options)
+    history = run_with_outages(app, away("client", 5, count=11, at_s=0.05))
+    assert history.failures and len(noise) == 12
+    assert max(noise) < 2.3 / 6  # the divisor is 6, and at least half of that with half of the clients
+
+
+def test_run_ends_while_a_node_that_has_restarted_is_paused():
+    async def main():
+        async with rc.simulation(build(fedavg, rounds=10, deadline_s=2)) as sim:
+            sim.at(0.01).crash("client1", how="reset", for_s=0.1)
+            sim.at(0.05).pause("client1", for_s=100)
+            return await sim.finished()
+
+    assert rc.simulate(main, seed=1, threads="inline").status == "ok"

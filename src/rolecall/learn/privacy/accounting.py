@@ -132,7 +132,7 @@ def load_accounting() -> Any:
     return dp_accounting
 
 
-@functools.lru_cache(maxsize=256)
+@functools.lru_cache(maxsize=16_384)  # each round reads those of all earlier sizes of the population
 def _compute_divergences(sampling: ClientSampling, noise_multiplier: float) -> npt.NDArray[np.float64]:
     """Return the Rényi divergences of one round, which add up over rounds."""
     accounting = load_accounting()

@@ -275,6 +275,13 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
                 self._name_joint_hooks()
         return await super().round(round, params)
 
+    def _count_needed_clients(self, live: int) -> int:
+        if not isinstance(self.privacy, CentralDP) or not 0 < live < self._most_clients / 2:
+            return super()._count_needed_clients(live)
+        text = "%d of %d clients are left. The noise in the model grows as they get fewer; min_clients sets a limit"
+        warn_once(self, None, text, live, self._most_clients)
+        return math.ceil(self._most_clients / 2)
+
     async def _select(self, round: int) -> list[rc.RoleId]:
         if isinstance(self.privacy, CentralDP):
             self._population = list(self.clients)  # as the selector gets them; some may have left when it answers

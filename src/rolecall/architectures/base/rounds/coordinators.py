@@ -88,20 +88,25 @@ class RoundCoordinator(RoundHooks):
         return params
 
     async def _await_lost_clients(self, round: int) -> None:
-        """After two skipped rounds, wait for a lost client; the remaining rounds would be skipped in no time."""
+        """Wait for lost clients that a round needs; the remaining rounds would otherwise be used up in no time."""
         if self._clients_attribute is None:
             return
         clients: rc.Group[Any] = getattr(self, self._clients_attribute)
         self._most_clients = max(self._most_clients, count := len(clients))
-        if self._skipped_in_a_row < 2 or count == self._most_clients:
+        if count >= (needed := min(self._count_needed_clients(count), self._most_clients)):
             return
         if not count:
-            return await self._await_member(clients, round)
+            await self._await_member(clients, round)
+            return
         self.logger.warning("round %d waits up to %g s for lost clients to return", round, RETURN_WAIT_S)
         with anyio.move_on_after(RETURN_WAIT_S) as wait:
-            await clients.wait(count + 1)
+            await clients.wait(needed)
         if wait.cancelled_caught:
-            self._most_clients = count
+            self._most_clients = len(getattr(self, self._clients_attribute))
+
+    def _count_needed_clients(self, live: int) -> int:
+        """Return how many clients the next round waits for; one skipped round may have had another cause."""
+        return live + 1 if self._skipped_in_a_row >= 2 else 0
 
     def _may_repeat_round(self, round: int) -> bool:
         """Return whether a round whose secure sum has failed can run again without exposing a client."""
@@ -149,6 +154,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         """Select clients, call them, merge their results, and test the new model."""
         if not self.quorum and not self.clients:
             await self._await_member(self.clients, round)
+            await self._await_lost_clients(round)
         chosen = await self._select(round)  # select
         params = await self.prepare_download(params, round)  # download
         self._selected = self._drop_departed(chosen)
