@@ -32,7 +32,7 @@ from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.groups import GROUPS, NO_CODEC, NO_LOCAL_STEPS, OuterOptimizer, connect_groups
 from rolecall.architectures.base.families.peers import finish_peers
 from rolecall.architectures.base.host import may_return, merging, tolerates_losses
-from rolecall.architectures.base.peers.catching_up import RejoiningReplica, wait_for_majority
+from rolecall.architectures.base.peers.catching_up import RejoiningReplica, wait_for_majority, wait_for_restarts
 from rolecall.architectures.base.peers.matchmaking import PATIENCE, choose_cut_off
 from rolecall.architectures.base.tolerance import Tolerant, overrides, without_waiting
 from rolecall.architectures.base.training.local import copy_states, restore_states
@@ -387,12 +387,10 @@ class StepCoordinator(Tolerant):
             QuorumMissed: no worker is left.
         """
         formation = self._formation
+        await wait_for_restarts(self, lambda: len(self.workers) == 1 < len(formation.lost))
         for _ in range(len(self.workers) + ATTEMPTS):
             await wait_for_majority(
-                self,
-                formation.lost,
-                lambda: [who for who in formation.lost if may_return(self, who)],
-                lambda: len(self.workers),
+                self, lambda: [who for who in formation.lost if may_return(self, who)], lambda: len(self.workers)
             )
             formation.has_changed, formation.is_aborted, formation.is_settled = False, False, True
             formation.readmit(self.state.round)

@@ -31,7 +31,7 @@ from rolecall.architectures.base.building.architecture import Build, role_class
 from rolecall.architectures.base.building.useless_options import warn_of_long_period
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, WorkloadElements, has_personal_layers
 from rolecall.architectures.base.families.peers import connect_peers, fill_defaults, finish_peers, prepare_peers
-from rolecall.architectures.base.host import is_restarted
+from rolecall.architectures.base.host import awaiting_return, is_restarted
 from rolecall.architectures.base.peers.catching_up import CommonModel, PeerGreeting
 from rolecall.architectures.base.peers.changing_graphs import AnyTopology, name_members
 from rolecall.architectures.base.peers.peer import Peer
@@ -115,7 +115,7 @@ class AuxiliaryVariable(MixingWorker):
 
     async def rejoin_peers(self) -> None:
         if self.weights and not self.neighbours and not self._is_deserted:  # alone, it would run through its rounds
-            with anyio.move_on_after(RETURN_WAIT_S if is_restarted(self) else self.deadline_s or RETURN_WAIT_S):
+            with awaiting_return(self, RETURN_WAIT_S if is_restarted(self) else self.deadline_s or RETURN_WAIT_S):
                 await self.neighbours.wait(1)
         self._is_deserted = not self.neighbours
         await super().rejoin_peers()

@@ -135,3 +135,13 @@ def test_choco_does_not_pull_neighbours_to_the_estimate_from_before_an_absence()
     options = {"sharing": "choco(0.2, gamma=0.2)", "network": "lte", "transforms": [Watching()]}
     assert crash(dpsgd, ["node3"], net=Wide, **options) == {"node3"}
     assert max(pulls) < 0.2 * 5  # an estimate is updated every five steps
+
+
+def test_peer_that_catches_up_keeps_the_second_moments_of_its_optimizer():
+    net, data = torch.nn.Linear(1, 1, bias=False), make_constant(10)
+    net.weight.data.zero_()
+    model = TorchModel(net, loss="mse", optimizer=torch.optim.Adagrad)
+    app = prsgd.app(model, [data] * 3, test=data, test_every=1, rounds=200, lr=3.0, local_steps=1, devices=[1], seed=1)
+    history = run_with_outages(app, {"node1": (4, 6)})
+    returned = history.last("caught_up", "node1/worker")
+    assert max(loss for round, loss in history.curve("loss", role="node2/worker") if round > returned) < 0.01

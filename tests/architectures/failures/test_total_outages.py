@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import allreduce, epidemic, fedavg, gossip, gossip_pga, hfl, moshpit, ps
+from rolecall.architectures import allreduce, dpsgd, epidemic, fedavg, gossip, gossip_pga, hfl, moshpit, ps
 from rolecall.learn import ArrayDataset, Krum, TorchModel, Transform
 from rolecall.learn.privacy import CentralDP
 
@@ -96,3 +96,22 @@ def test_run_ends_while_a_node_that_has_restarted_is_paused():
             return await sim.finished()
 
     assert rc.simulate(main, seed=1, threads="inline").status == "ok"
+
+
+def test_hub_that_has_lost_most_neighbours_keeps_mixing_with_the_others():
+    app = build(dpsgd, topology="star(node1)", deadline_s=0.3)
+    history = run_with_outages(app, {f"node{n}": (0.5, 40) for n in (2, 3, 4, 5)})
+    assert "node1/worker" not in {each.values.get("left_out") for each in history.metrics}
+
+
+@pytest.mark.parametrize(
+    ("builder", "options", "outages"),
+    [
+        (dpsgd, {"topology": "ring"}, {"node3": (0.5, 20), "node5": (0.5, 20)}),
+        (fedavg, {"quorum": 0, "rule": Krum(1)}, away("client", 20, count=4)),
+    ],
+    ids=["peer", "server"],
+)
+def test_waiting_for_lost_roles_is_not_hanging(builder, options, outages):
+    history = run_with_outages(build(builder, **options), outages, hung_after_s=5)
+    assert {each.role.partition("/")[0] for each in history.failures} == set(outages)

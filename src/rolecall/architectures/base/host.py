@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Generator, Iterable
+from contextlib import AbstractContextManager, contextmanager
 from math import inf
 from typing import Any, Final, TypeVar, TypeVarTuple
+
+import anyio
 
 import rolecall as rc
 from rolecall.core.context import Priority, prioritized
@@ -94,6 +96,18 @@ def record_wait(
 ) -> AbstractContextManager[None]:
     """Record a wait other than a group call, so that the log and `status` can name the `missing` members."""
     return OpenWait(_get_host(role), what, round, missing)
+
+
+@contextmanager
+def awaiting_return(role: rc.Role, limit_s: float = inf) -> Generator[anyio.CancelScope]:
+    """Leave the block after `limit_s`. In it, a role waits for lost ones, and is not taken for hung."""
+    waits = _get_host(role).node.waits
+    waits.excused += (role.id,)
+    try:
+        with anyio.move_on_after(limit_s) as scope:
+            yield scope
+    finally:
+        waits.excused = tuple(other for other in waits.excused if other != role.id)
 
 
 def explain_silence(role: rc.Role, who: rc.RoleId) -> str:

@@ -8,12 +8,10 @@ from contextlib import AbstractContextManager, contextmanager
 from inspect import getattr_static
 from typing import Any, Final, TypeVar, cast
 
-import anyio
-
 import rolecall as rc
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
-from rolecall.architectures.base.host import explain_silence, merging, record_wait, warn_once
+from rolecall.architectures.base.host import awaiting_return, explain_silence, merging, record_wait, warn_once
 from rolecall.architectures.base.transforming import has_transforms, mark_applied, require_transformed, transform_result
 from rolecall.core.channels import Unbound
 from rolecall.core.deprecation import load_adapter
@@ -250,12 +248,11 @@ class Tolerant(rc.Role):
 
     async def _await_member(self, members: rc.Group[Any], round: int) -> None:
         """Wait for a member of an empty group to return or join; raise `QuorumMissed` if none does in time."""
-        with anyio.move_on_after(RETURN_WAIT_S):
+        with awaiting_return(self, RETURN_WAIT_S):
             await members.wait(1)
             return
-        raise rc.errors.QuorumMissed(
-            f"{self.id}: round {round}, after waiting {RETURN_WAIT_S:g} s for a client", 1, 0, {}
-        )
+        where = f"{self.id}: round {round}, after waiting {RETURN_WAIT_S:g} s for a client"
+        raise rc.errors.QuorumMissed(where, 1, 0, {}, hint="Bring the clients back, and resume the run")
 
     async def _prepare_testers(self, round: int) -> Collection[rc.RoleId]:
         """Give the clients what they need to test a round, besides the model; return those that have missed it."""

@@ -37,7 +37,7 @@ def read_activity(node: Node, probe: ActivityProbe, conductor: RoleId, rounds: i
     """Return what the roles of a node are doing, whose routines have passed `rounds` safe points."""
     roles = list_roles(node)
     is_busy = probe.is_any_busy(roles, least_s) or any(instance.status in _HELD for instance in roles)
-    is_busy = is_busy or node.waits.has_deadline_after(anyio.current_time() + least_s)
+    is_busy = is_busy or bool(node.waits.excused) or node.waits.has_deadline_after(anyio.current_time() + least_s)
     if not is_busy and (network := node.network) is not None:  # a model may take minutes on a slow line
         peers = [role for role in network.roles if role != conductor]
         is_busy = network.transfer_s(peers) > anyio.current_time() - least_s

@@ -110,7 +110,8 @@ class RoutineProgress:
         """Return the times of the routines that have passed a safe point; one that is held there is not idle."""
         now_s, gate = anyio.current_time(), self._node.gate
         for routine, progress in self._progress.items():
-            if progress.instance.status is not Status.READY or (gate is not None and routine in gate.waiting):
+            is_held = progress.instance.id in self._node.waits.excused or (gate is not None and routine in gate.waiting)
+            if is_held or progress.instance.status is not Status.READY:
                 progress.passed_s = now_s
         return {name: RoutineTimes(now_s - each.passed_s, each.longest_s) for name, each in self._progress.items()}
 

@@ -68,7 +68,7 @@ class Choco:
         first = hold(vector if self.warm_start else np.zeros_like(vector))
         return {"estimate": first, "first": first}
 
-    def restart(self, params: Tensors, state: SharingState) -> SharingState:
+    def _reset_estimate(self, params: Tensors, state: SharingState) -> SharingState:
         """Return the state for a downloaded model, which becomes the estimate and is sent whole."""
         return {**state, "estimate": hold(plan_of(params.spec).vector(params).copy()), "asked": _FLAG}
 

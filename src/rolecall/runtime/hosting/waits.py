@@ -87,14 +87,16 @@ class NodeWaits:
     """The open waits of the roles of one node; warns of those that take unusually long.
 
     `on_ended` is called with the role, and with the begin and the end of each wait in the time of the run.
+    `excused` has the roles that wait, for a limited time, for lost ones to return; they are not taken for hung.
     """
 
-    __slots__ = ("_is_checking", "_longest_s", "_open", "on_ended")
+    __slots__ = ("_is_checking", "_longest_s", "_open", "excused", "on_ended")
 
     def __init__(self) -> None:
         self._open: dict[OpenWait, None] = {}
         self._longest_s: dict[tuple[RoleId, str], float] = {}
         self._is_checking = False
+        self.excused: tuple[RoleId, ...] = ()
         self.on_ended: Callable[[RoleId, float, float], None] | None = None
 
     def current(self) -> list[RoleWait]:

@@ -16,7 +16,7 @@ import anyio
 import msgspec
 
 import rolecall as rc
-from rolecall.architectures.base.host import is_newcomer, is_restarted, may_return
+from rolecall.architectures.base.host import awaiting_return, is_newcomer, is_restarted, may_return
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.matchmaking import PATIENCE, Matchmaker
 from rolecall.architectures.base.peers.replicas import Replica
@@ -62,11 +62,13 @@ class _Absences:
         missing: those that have left, until they have been greeted again.
         outlasted: those that left while most others stayed. They are the ones who were away, not this replica.
         ahead: the rounds of those whose model this replica is to download.
+        has_waited: whether it has waited for their restart in vain.
     """
 
     missing: set[rc.RoleId] = field(default_factory=set[rc.RoleId])
     outlasted: set[rc.RoleId] = field(default_factory=set[rc.RoleId])
     ahead: dict[rc.RoleId, int] = field(default_factory=dict[rc.RoleId, int])
+    has_waited: bool = False
 
 
 class RejoiningReplica(Replica):
@@ -103,7 +105,10 @@ class RejoiningReplica(Replica):
             for who, greeting in (await call).items():
                 self._note_greeting(who, greeting)
         if absences.missing and not await self._can_follow_group():
-            await wait_for_majority(self, absences.missing, self._find_unreachable, self._count_reachable)
+            await wait_for_majority(self, self._find_unreachable, self._count_reachable)
+        if not absences.has_waited:
+            await wait_for_restarts(self, self._is_alone)
+        absences.has_waited = self._is_alone()
         self.state.is_cut_off = bool(absences.missing) and self._count_reachable() < len(absences.missing)
         while absences.ahead:
             source = max(absences.ahead, key=absences.ahead.__getitem__)
@@ -182,8 +187,10 @@ class RejoiningReplica(Replica):
         state.stopping = found.stopping or state.stopping
         if self.shares_optimizer:
             state.memory = found.memory | split_memory(state.memory)[0]
-        elif found.round > 2 * self.model_round:  # early momentum would throw a late model off
-            state.memory = split_memory(state.memory)[0] or None
+        elif state.memory and found.round > 2 * self.model_round:  # early momentum would throw a late model off
+            optimizer = split_memory(state.memory)[1]
+            if names := {name: name for name in optimizer if name.endswith((".momentum_buffer", ".exp_avg"))}:
+                state.memory = state.memory.replace(optimizer.select(names) * 0)
 
     async def skip_round(self) -> None:
         """Advance by one round without training, because the downloaded model already includes it."""
@@ -244,6 +251,9 @@ class RejoiningReplica(Replica):
     def _count_reachable(self) -> int:
         return len({self.id, *self.peer_replicas} - self._absences.missing)
 
+    def _is_alone(self) -> bool:
+        return len(self._absences.missing) > 1 and self._count_reachable() == 1
+
     def _find_unreachable(self) -> list[rc.RoleId]:
         peers = self.peer_replicas
         return [who for who in self._absences.missing if who in peers or may_return(self, who)]
@@ -289,25 +299,20 @@ class RejoiningReplica(Replica):
 
 
 async def wait_for_majority(
-    role: rc.Role,
-    missing: Collection[rc.RoleId],
-    find_unreachable: Callable[[], Collection[rc.RoleId]],
-    count_reachable: Callable[[], int],
+    role: rc.Role, find_unreachable: Callable[[], Collection[rc.RoleId]], count_reachable: Callable[[], int]
 ) -> None:
-    """Wait while more roles are unreachable than reachable; a minority would otherwise run ahead with its own model.
+    """Wait while more roles are unreachable than reachable; a minority would otherwise run ahead with its own model."""
+    if len(unreachable := find_unreachable()) > count_reachable():
+        role.logger.warning("is cut off from %d of its peers, and waits for them to return", len(unreachable))
+        with awaiting_return(role):
+            while len(find_unreachable()) > count_reachable():  # noqa: ASYNC110 - giving up on a node is no event
+                await anyio.sleep(MAJORITY_POLL_S)
 
-    Under a policy that restarts roles, all that are `missing`, a collection that changes, count too for a while.
-    """
-    given_up: set[rc.RoleId] = vars(role).setdefault("_given_up", set())
-    given_up.intersection_update(missing)
-    end_s = anyio.current_time() + RETURN_WAIT_S
 
-    def count_awaited() -> int:
-        if anyio.current_time() >= end_s or not is_restarted(role):
-            given_up.update(missing)
-        return len({*find_unreachable(), *(who for who in missing if who not in given_up)})
-
-    if (count := count_awaited()) > count_reachable():
-        role.logger.warning("is cut off from %d of its peers, and waits for them to return", count)
-        while count_awaited() > count_reachable():  # noqa: ASYNC110 - giving up on a node is no event
-            await anyio.sleep(MAJORITY_POLL_S)
+async def wait_for_restarts(role: rc.Role, is_alone: Callable[[], bool]) -> None:
+    """Wait for a while if a single worker is left, and a policy restarts the others; they would adopt its model."""
+    if is_alone() and is_restarted(role):
+        role.logger.warning("one worker is left, and waits up to %g s for another to be restarted", RETURN_WAIT_S)
+        with awaiting_return(role, RETURN_WAIT_S):
+            while is_alone():  # noqa: ASYNC110 - as above
+                await anyio.sleep(MAJORITY_POLL_S)

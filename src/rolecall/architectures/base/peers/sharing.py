@@ -21,7 +21,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate
 from rolecall.learn.privacy import make_secure
-from rolecall.learn.sharing import Full, Sharing, SharingState, check_sharing, decode_shared, make_sharing
+from rolecall.learn.sharing import Choco, Full, Sharing, SharingState, check_sharing, decode_shared, make_sharing
 
 AnySharing: TypeAlias = Sharing | Codec | str | None
 Received: TypeAlias = Mapping[rc.RoleId, Any]
@@ -147,9 +147,10 @@ class SharingPeer(SharingRole, Peer):
 
     async def adopt_model(self, found: CommonModel) -> None:
         await super().adopt_model(found)
-        restart, state = getattr(self.sharing_method, "restart", None), self.state
-        if restart is not None and state.sharing_state is not None:
-            state.sharing_state = await merging(self, self.params, restart, self.params, state.sharing_state)
+        method, state = self.sharing_method, self.state
+        if isinstance(method, Choco) and state.sharing_state is not None:
+            reset = method._reset_estimate  # pyright: ignore[reportPrivateUsage]
+            state.sharing_state = await merging(self, self.params, reset, self.params, state.sharing_state)
 
     @cached_property
     def _counts_merges(self) -> bool:

@@ -14,14 +14,13 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, ClassVar, Generic, NamedTuple
 
-import anyio
 import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
-from rolecall.architectures.base.host import get_work_ahead_check, warn_once
+from rolecall.architectures.base.host import awaiting_return, get_work_ahead_check, warn_once
 from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator, GradientAggregator
 from rolecall.architectures.base.rounds.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import (
@@ -99,7 +98,7 @@ class RoundCoordinator(RoundHooks):
             await self._await_member(clients, round)
             return
         self.logger.warning("round %d waits up to %g s for lost clients to return", round, RETURN_WAIT_S)
-        with anyio.move_on_after(RETURN_WAIT_S) as wait:
+        with awaiting_return(self, RETURN_WAIT_S) as wait:
             await clients.wait(needed)
         if wait.cancelled_caught:
             self._most_clients = len(getattr(self, self._clients_attribute))

@@ -10,6 +10,7 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build, extend_role
+from rolecall.architectures.base.host import awaiting_return
 from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.core.errors import ConfigError, TooFewClients
 from rolecall.core.groups import Within
@@ -75,7 +76,7 @@ class MinimumGuard(rc.Extension, RoundCoordinator):
         if len(self.counted_clients) < minimum.clients and minimum.wait_s:
             text = "round %d waits up to %g s for more clients: %d are available, and min_clients is %d"
             self.logger.warning(text, round, minimum.wait_s, len(self.counted_clients), minimum.clients)
-            with anyio.move_on_after(minimum.wait_s):
+            with awaiting_return(self, minimum.wait_s):
                 await self.counted_clients.wait(minimum.clients)
         clients = self.counted_clients
         if len(clients) < minimum.clients:
