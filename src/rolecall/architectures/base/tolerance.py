@@ -248,8 +248,9 @@ class Tolerant(rc.Role):
 
     async def _await_member(self, members: rc.Group[Any], round: int) -> None:
         """Wait for a member of an empty group to return or join; raise `QuorumMissed` if none does in time."""
-        with awaiting_return(self, RETURN_WAIT_S):
+        with awaiting_return(self, RETURN_WAIT_S) as wait:
             await members.wait(1)
+        if not wait.cancelled_caught:
             return
         where = f"{self.id}: round {round}, after waiting {RETURN_WAIT_S:g} s for a client"
         raise rc.errors.QuorumMissed(where, 1, 0, {}, hint="Bring the clients back, and resume the run")
