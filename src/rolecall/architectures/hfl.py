@@ -102,7 +102,9 @@ class CellKeeper(rc.Extension, TreeKeeper, RoundCoordinator):
     """Extends the macro cell's coordinator: while a cell is lost, the other cells adopt its devices."""
 
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_result",)  # the cells have applied `on_server`
-    _clients_attribute: ClassVar[str | None] = "tree_leaves"
+
+    def _get_all_clients(self) -> rc.Group[Any] | None:
+        return self.tree_leaves
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         await self.repair_tree(round)

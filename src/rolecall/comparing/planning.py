@@ -122,7 +122,7 @@ def plan_variants(
             raise ConfigError(f"vary {key}", f"found {values!r}, expected a list of values")
     for each in contenders:
         if each.bound.get("early_stopping") is not None:
-            _split_by_name({f"{each.name}:early_stopping": None}, names)  # which refuses it
+            _refuse_reserved(f"{each.name}:early_stopping")
     general_settings, own_settings = _split_by_name(settings, names)
     general_vary, own_vary = _split_by_name(vary, names)
     general = {**general_settings, **{key: values[0] for key, values in general_vary.items()}}
@@ -182,15 +182,20 @@ def _try_options(contender: Contender, work: SharedWork, first: Mapping[str, Any
     return replace(built, refused={**built.refused, **other.refused})
 
 
+def _refuse_reserved(text: str) -> None:
+    """Raise `ConfigError` for an option, with or without a contender's name, that the comparison decides itself."""
+    if (key := text.rpartition(":")[2]) in ("seed", "early_stopping"):
+        hint = "Give `seeds`" if key == "seed" else "A comparison ends its runs by its budget, or at its target"
+        raise ConfigError(text, "this option cannot be set in a comparison", hint=hint)
+
+
 def _split_by_name(given: Mapping[str, Any], names: Sequence[str]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
     """Return the entries for all contenders, and those for each."""
     general: dict[str, Any] = {}
     own: dict[str, dict[str, Any]] = {name: {} for name in names}
     for text, value in given.items():
+        _refuse_reserved(text)
         whose, colon, key = text.rpartition(":")
-        if key in ("seed", "early_stopping"):
-            hint = "Give `seeds`" if key == "seed" else "A comparison ends its runs by its budget, or at its target"
-            raise ConfigError(text, "this option cannot be set in a comparison", hint=hint)
         if not colon:
             general[key] = value
             continue

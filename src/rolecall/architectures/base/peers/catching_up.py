@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
+from math import inf
 from typing import Any, ClassVar, Final
 
 import anyio
@@ -304,15 +305,17 @@ async def wait_for_majority(
     """Wait while more roles are unreachable than reachable; a minority would otherwise run ahead with its own model."""
     if len(unreachable := find_unreachable()) > count_reachable():
         role.logger.warning("is cut off from %d of its peers, and waits for them to return", len(unreachable))
-        with awaiting_return(role):
-            while len(find_unreachable()) > count_reachable():  # noqa: ASYNC110 - giving up on a node is no event
-                await anyio.sleep(MAJORITY_POLL_S)
+        await _wait_while(role, lambda: len(find_unreachable()) > count_reachable())
 
 
 async def wait_for_restarts(role: rc.Role, is_alone: Callable[[], bool]) -> None:
     """Wait for a while if a single worker is left, and a policy restarts the others; they would adopt its model."""
     if is_alone() and is_restarted(role):
         role.logger.warning("one worker is left, and waits up to %g s for another to be restarted", RETURN_WAIT_S)
-        with awaiting_return(role, RETURN_WAIT_S):
-            while is_alone():  # noqa: ASYNC110 - as above
-                await anyio.sleep(MAJORITY_POLL_S)
+        await _wait_while(role, is_alone, RETURN_WAIT_S)
+
+
+async def _wait_while(role: rc.Role, condition: Callable[[], bool], limit_s: float = inf) -> None:
+    with awaiting_return(role, limit_s):
+        while condition():  # noqa: ASYNC110 - giving up on a node is no event
+            await anyio.sleep(MAJORITY_POLL_S)

@@ -57,8 +57,6 @@ class RoundCoordinator(RoundHooks):
 
     model: Parametric = rc.element()
     state = rc.State(FederationState)
-    _clients_attribute: ClassVar[str | None] = None
-    """The relationship that has all roles that train."""
     _most_clients = _skipped_in_a_row = 0
 
     rounds: int = options.ROUNDS
@@ -88,9 +86,8 @@ class RoundCoordinator(RoundHooks):
 
     async def _await_lost_clients(self, round: int) -> None:
         """Wait for lost clients that a round needs; the remaining rounds would otherwise be used up in no time."""
-        if self._clients_attribute is None:
+        if (clients := self._get_all_clients()) is None:
             return
-        clients: rc.Group[Any] = getattr(self, self._clients_attribute)
         self._most_clients = max(self._most_clients, count := len(clients))
         if count >= (needed := min(self._count_needed_clients(count), self._most_clients)):
             return
@@ -101,7 +98,11 @@ class RoundCoordinator(RoundHooks):
         with awaiting_return(self, RETURN_WAIT_S) as wait:
             await clients.wait(needed)
         if wait.cancelled_caught:
-            self._most_clients = len(getattr(self, self._clients_attribute))
+            self._most_clients = len(self._get_all_clients() or ())
+
+    def _get_all_clients(self) -> rc.Group[Any] | None:
+        """Return the live roles that train, if the coordinator knows them."""
+        return None
 
     def _count_needed_clients(self, live: int) -> int:
         """Return how many clients the next round waits for; one skipped round may have had another cause."""
@@ -145,7 +146,6 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     quorum: int | float = options.QUORUM
     deadline_s: float | None = options.DEADLINE_S
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
-    _clients_attribute: ClassVar[str | None] = "clients"
     _has_watched_aggregator = False
     _listed: tuple[tuple[rc.RoleId, ...], list[rc.RoleId], list[rc.RoleId]] | None = None
 
@@ -175,6 +175,9 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         if len(set(chosen)) < len(chosen):
             warn_once(self, "twice", "round %d: the selector chose a client twice; it trains and counts once.", round)
         return chosen
+
+    def _get_all_clients(self) -> rc.Group[Any] | None:
+        return self.clients
 
     def _list_clients(self) -> list[rc.RoleId]:
         """Return the clients; a long list is made again only if they have changed, or a selector has changed it."""

@@ -93,7 +93,6 @@ class ParameterServer(RoundCoordinator, ServerLink):
     jobs_done = 0
     _workers_in_round = 1
     _tasks: TaskGroup
-    _clients_attribute: ClassVar[str | None] = "trainers"
     receives: ClassVar[Pushed | None] = None
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
 
@@ -332,6 +331,9 @@ class ParameterServer(RoundCoordinator, ServerLink):
         return push if problem is None else InvalidUpdate(worker, problem)
 
     # ------------------------------------------------------------------------------------------ membership
+
+    def _get_all_clients(self) -> rc.Group[Any] | None:
+        return self.trainers
 
     def _admit_workers(self) -> None:
         """Add new and returning workers at the slowest clock, so that they hold nobody back."""
