@@ -119,6 +119,22 @@ def test_a_repeated_round_is_paid_from_the_budget(kind, failing, finished, tmp_p
     assert 1.96 <= history.last("epsilon") <= 2
 
 
+def test_a_repeated_round_does_not_raise_the_noise_beyond_what_count_noise_allows():
+    noise = run(build(rounds=4, privacy=CentralDP(epsilon=2))).last("noise_multiplier")
+    privacy = CentralDP(epsilon=2, quantile=0.5, count_noise=0.6 * noise)
+    history = rc.run_sync(fail_once(build(rounds=4, privacy=privacy), 2))
+    assert set(values(history, "noise_multiplier")) == {noise} and values(history, "stopped_early") == [True]
+    assert 1.96 <= history.last("epsilon") <= 2
+
+
+@pytest.mark.parametrize(("population", "size", "noise", "rounds"), [(100, 10, 4, 20), (10_000, 10, 12, 3)])
+def test_samples_of_a_fixed_size_get_the_best_renyi_order(population, size, noise, rounds):
+    event = accounting.SampledWithoutReplacementDpEvent(population, size, accounting.GaussianDpEvent(noise / 2))
+    reference = accounting.rdp.RdpAccountant(neighboring_relation=accounting.NeighboringRelation.REPLACE_ONE)
+    found = compute_epsilon([NoisyRounds(ClientSampling("fixed", population, size), noise, rounds)], 1e-5)
+    assert found == pytest.approx(reference.compose(event, rounds).get_epsilon(1e-5))
+
+
 @KINDS
 def test_lost_rounds_are_paid_from_the_budget(kind):
     assert 1.96 <= run(build(rounds=3, privacy=kind(epsilon=2, lost_rounds=1))).last("epsilon") <= 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import logging
 import math
 from collections import Counter
@@ -26,6 +27,7 @@ _PLD_MAX_ROUNDS: Final = 100_000
 _PLD_MAX_EPSILON: Final = 500
 _PLD_MAX_POINTS: Final = 20_000
 _PLD_STRIDE: Final = 16
+_RDP_STRIDE: Final = 8
 
 
 class PrivacyLedger(NamedTuple):
@@ -96,9 +98,19 @@ def _compute_tightest_epsilon(items: tuple[NoisyRounds, ...], delta: float) -> f
         return unsampled
     if is_poisson and (epsilon := _compute_pld_epsilon(items, delta)) <= _PLD_MAX_EPSILON:
         return min(unsampled, epsilon)
-    divergences = sum(item.count * _compute_divergences(item.sampling, item.noise_multiplier) for item in items)
-    rdp = accounting.rdp
-    return min(unsampled, float(rdp.compute_epsilon(rdp.RdpAccountant().orders, divergences, delta)[0]))
+    return min(unsampled, _compute_rdp_epsilon(items, delta))
+
+
+def _compute_rdp_epsilon(items: tuple[NoisyRounds, ...], delta: float) -> float:
+    """Return the epsilon at the best Rényi order. Every order gives an upper bound, and high ones are slow."""
+    rdp, best = load_accounting().rdp, math.inf
+    for _, group in itertools.groupby(rdp.RdpAccountant().orders, lambda order: order // _RDP_STRIDE):
+        orders = tuple(group)
+        total = sum(item.count * _compute_divergences(item.sampling, item.noise_multiplier, orders) for item in items)
+        if (epsilon := float(rdp.compute_epsilon(orders, total, delta)[0])) > best:
+            break
+        best = epsilon
+    return best
 
 
 def _compute_pld_epsilon(items: tuple[NoisyRounds, ...], delta: float) -> float:
@@ -132,8 +144,10 @@ def load_accounting() -> Any:
     return dp_accounting
 
 
-@functools.lru_cache(maxsize=16_384)  # each round reads those of all earlier sizes of the population
-def _compute_divergences(sampling: ClientSampling, noise_multiplier: float) -> npt.NDArray[np.float64]:
+@functools.lru_cache(maxsize=65_536)  # each round reads those of all earlier sizes of the population
+def _compute_divergences(
+    sampling: ClientSampling, noise_multiplier: float, orders: tuple[float, ...]
+) -> npt.NDArray[np.float64]:
     """Return the Rényi divergences of one round, which add up over rounds."""
     accounting = load_accounting()
     relation = accounting.NeighboringRelation.REPLACE_ONE
@@ -147,7 +161,7 @@ def _compute_divergences(sampling: ClientSampling, noise_multiplier: float) -> n
         # Sampling never costs privacy, but its bound is the looser one for large samples.
         events.append(accounting.SampledWithoutReplacementDpEvent(sampling.population, int(sampling.expected), event))
     with _without_warnings():
-        bounds = [accounting.rdp.RdpAccountant(neighboring_relation=relation).compose(each).rdp for each in events]
+        bounds = [accounting.rdp.RdpAccountant(orders, relation).compose(each).rdp for each in events]
     return np.asarray(np.min(bounds, axis=0))
 
 

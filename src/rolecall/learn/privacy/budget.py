@@ -40,15 +40,18 @@ def calibrate_noise(
     return high
 
 
-def recalibrate_noise(epsilon: float, delta: float, remaining: NoisyRounds, spent: Sequence[NoisyRounds]) -> float:
+def recalibrate_noise(
+    epsilon: float, delta: float, remaining: NoisyRounds, spent: Sequence[NoisyRounds], most_noise: float = math.inf
+) -> float:
     """Return the noise multiplier that spreads the rest of a budget over the remaining rounds.
 
     They keep their noise if the run is on course, so that a resume does not change the model. They also keep it if so
-    little is left that the noise would ruin the model; the run then stops early.
+    little is left that the noise would ruin the model, or rise above `most_noise`; the run then stops early.
     """
     sampling, noise, rounds = remaining.sampling, remaining.noise_multiplier, remaining.count
     if 0.99 * epsilon <= compute_epsilon([*spent, remaining], delta) <= epsilon:
         return noise
-    if compute_epsilon([*spent, NoisyRounds(sampling, _MOST_EXTRA_NOISE * noise, rounds)], delta) > epsilon:
+    highest = min(_MOST_EXTRA_NOISE * noise, max(noise, most_noise))
+    if compute_epsilon([*spent, NoisyRounds(sampling, highest, rounds)], delta) > epsilon:
         return noise
     return calibrate_noise(epsilon, delta, sampling, rounds, tuple(spent))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from typing import TypeVar
 
 from msgspec import structs
@@ -71,7 +72,9 @@ class PrivacySpender(rc.Role):
             if privacy.noise_multiplier is None and isinstance(privacy, CentralDP):
                 remaining = NoisyRounds(plan, noise, max(1, self.rounds - release.round + 1))
                 spent = self.ledger.list_spent(privacy)
-                noise = await self.compute(recalibrate_noise, *budget, remaining, spent, cost=0)
+                # Nearer to twice a given `count_noise`, the noise on the sum grows without bound.
+                most = math.sqrt(3) * (privacy.count_noise or math.inf)
+                noise = await self.compute(recalibrate_noise, *budget, remaining, spent, most, cost=0)
             self._noise_plan = settings, float(noise)
         return self._noise_plan[1]
 
