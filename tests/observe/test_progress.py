@@ -231,7 +231,7 @@ def test_what_started_calls_returned_is_told() -> None:
 def test_the_first_line_of_peers_has_the_mean_of_all() -> None:
     out = io.StringIO()
     progress = PlainProgress(out)
-    progress.started(structs.replace(PLAN, nodes=2))
+    progress.started(structs.replace(PLAN, nodes=2, role_counts={"worker": 2}))
     progress.record(metric("node1/worker", 1.0, round=8, accuracy=0.25))
     progress.record(metric("node2/worker", 1.0, round=8, accuracy=0.75))
     [_, line] = out.getvalue().splitlines()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Mapping
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -11,6 +12,11 @@ import msgspec
 from rolecall.core.errors import ConfigError
 
 EPSILON_METRICS: Final = ("epsilon", "simulated_epsilon")
+
+
+def is_epsilon_correction(values: Mapping[str, object]) -> bool:
+    """Return whether a metric has only epsilons: the totals after a repeated round, or of a ledger that is ahead."""
+    return "epsilon" in values and all(name in EPSILON_METRICS for name in values)
 
 
 class ClientSampling(msgspec.Struct, frozen=True):

@@ -10,13 +10,14 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from statistics import fmean
 
 import msgspec
 
+from rolecall.core.privacy_account import is_epsilon_correction
 from rolecall.core.records import Metric
 from rolecall.core.scores import HELD_OUT, RUN_MODEL, group_of, rank_metric, weight_of
 from rolecall.observe.curve import CLOCKS, clock_of
@@ -88,18 +89,26 @@ class CurveIndex:
     def __init__(self) -> None:
         self._tracks: dict[str, dict[tuple[str, str], _Track]] = {}
         self._trained = Counter[float]()  # samples, by the time of their report
+        self._last_rounds: dict[str, int] = {}  # by the name of the roles
 
     def add(self, metric: Metric) -> None:
         """Add the numbers of one record."""
         clock = clock_of(metric.values)
         x = float(metric.time_s if clock == "time_s" else metric.values[clock])
         key = (group_of(metric.role, metric.values), clock)
+        if clock == "round":
+            role_name = metric.role.rpartition("/")[2]
+            self._last_rounds[role_name] = max(int(x), self._last_rounds.get(role_name, 0))
         if isinstance(trained := metric.values.get("trained"), int) and 0 < trained < _LARGEST:
             self._trained[metric.time_s] += trained
         for name, value in metric.values.items():
             if name in CLOCKS or name in HELD_OUT or isinstance(value, bool) or not isinstance(value, int | float):
                 continue
             tracks = self._tracks.setdefault(name, {})
+            if (track := tracks.get((key[0], "round"))) and is_epsilon_correction(metric.values):
+                del track.points[last := max(track.points)]
+                track.add(metric, last, value, 1)
+                continue
             if key not in tracks:
                 tracks[key] = _Track(*key)
             tracks[key].add(metric, x, value, weight_of(name, metric.values))
@@ -116,6 +125,10 @@ class CurveIndex:
 
         return sorted(self._tracks, key=rank)
 
+    def find_last_round(self, name: str) -> int | None:
+        """Return the last round of the roles that give a metric its line; in a tree, each layer counts its own."""
+        return self._last_rounds.get(_choose_line(self._tracks[name].values()).kind.rpartition("/")[2])
+
     def curve(
         self, name: str, axis: str, bytes_at: Callable[[float], int | None], traced: tuple[float, float]
     ) -> PlottedCurve:
@@ -126,10 +139,7 @@ class CurveIndex:
         tracks = list(self._tracks.get(name, {}).values())
         if not tracks:
             return PlottedCurve(note="This metric was not logged.")
-        line = min(
-            tracks,
-            key=lambda track: (track.is_secondary, "/" not in track.kind, len(track.roles), track.clock == "time_s"),
-        )
+        line = _choose_line(tracks)
         if axis == "round" and line.clock == "time_s":
             return PlottedCurve(note="This metric has no rounds. Plot it over time.")
         if axis == "samples" and not self._trained:
@@ -183,13 +193,20 @@ class CurveIndex:
             return f"lowest to highest {widest.kind}", widest.range_at
         deviations = self._tracks.get(f"{name}_std", {}).get((line.kind, line.clock))
         if deviations is None:
-            return "", lambda x: None
+            is_repeated = len(line.roles) == 1 and any(point.low < point.high for point in line.points.values())
+            return ("lowest to highest value in each point", line.range_at) if is_repeated else ("", lambda x: None)
 
         def around_mean(x: float) -> tuple[float, float] | None:
             mean, deviation = line.mean_at(x), deviations.mean_at(x)
             return None if mean is None or deviation is None else (mean - deviation, mean + deviation)
 
         return "± one standard deviation over clients", around_mean
+
+
+def _choose_line(tracks: Iterable[_Track]) -> _Track:
+    return min(
+        tracks, key=lambda each: (each.is_secondary, "/" not in each.kind, len(each.roles), each.clock == "time_s")
+    )
 
 
 def _surrounds(band: _Track, line: _Track) -> bool:

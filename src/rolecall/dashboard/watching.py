@@ -148,6 +148,8 @@ class WatchedRun:
             problems = [f"{self.path} has been moved or deleted. This is what was read before."]
         if reader.summary is not None and reader.summary.get("error"):
             problems.insert(0, f"The run ended with an error: {reader.summary['error']}")
+        names = self.curves.names(reader.main_metric)
+        last_round = self.curves.find_last_round(names[0]) if names else None
         return {
             "name": reader.name,
             "directory": self.path.name if self.mirror is None else self.mirror.run,
@@ -157,11 +159,11 @@ class WatchedRun:
             "state": state,
             "steerable": self.is_reachable and reader.summary is None,
             "nodes": len(reader.nodes),
-            "round": max(reader.round_ends, default=None),
+            "round": max(reader.round_ends, default=None) if last_round is None else last_round,
             "resumed_s": reader.resumed_s,
             "end_s": reader.end_s,
             "bytes": reader.bytes_at(reader.end_s),
-            "metrics": self.curves.names(reader.main_metric),
+            "metrics": names,
             "problems": problems,
             "loading": reader.has_more,
             "version": self.version,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
@@ -66,9 +67,8 @@ class Recording:
             raise error
         if error is not None:
             raise ConfigError(str(self.directory.path), f"the run could not be recorded ({error})") from error
-        if is_submitted or history.failures:  # a restarted conductor or role may have repeated rounds differently
-            self.directory.replace_metrics(history.metrics)
-            self._series = Series(history.metrics, self._info.main_metric)
+        if is_submitted or history.failures:
+            self._replace_metrics(history)
         summary = _summary(history, self._info, self._series)
         if amend is not None:
             summary = amend(summary, history)
@@ -82,6 +82,8 @@ class Recording:
         failure = structs.replace(failure, architecture=self._info.architecture, run_dir=self._info.run_dir)
         if (history := self.failed_history) is not None:
             failure = structs.replace(failure, lost_nodes=history.lost_nodes, failures=history.failures)
+            if history.failures:
+                self._try_writing(partial(self._replace_metrics, history))
             if history.final is not None:
                 self._try_writing(partial(self.directory.save_model, history.final))
                 self._try_writing(partial(self._save_best, history))
@@ -91,6 +93,11 @@ class Recording:
             self._draw()
         self._try_writing(partial(self.directory.fail, failure))
         return failure
+
+    def _replace_metrics(self, history: History) -> None:
+        """Write the metrics anew, since a restarted conductor or role may have repeated rounds differently."""
+        self.directory.replace_metrics(history.metrics)
+        self._series = Series(history.metrics, self._info.main_metric)
 
     def _save_best(self, history: History) -> None:
         """Write the best model and the preprocessing of a run without checkpoints."""
@@ -177,16 +184,20 @@ def describe_run(app: App, architecture: str, engine: str, run_dir: Path) -> Run
     """Return what is known of a run before it begins."""
     templates = list_templates(app)
     rounds = app.parameters.get("rounds")
+    counts = Counter(role.rpartition("/")[2] for role in role_ids(app))
+    counts -= Counter(name for node in templates for name in app.roles.get(node, ()))
     return RunInfo(
         name=app.name,
         architecture=architecture,
         engine=engine,
         seed=app.seed,
         nodes=len(app.nodes) - len(templates),
-        roles=len(role_ids(app)) - sum(len(app.roles.get(node, ())) for node in templates),
+        roles=counts.total(),
         rounds=rounds if isinstance(rounds, int) and not isinstance(rounds, bool) else None,
         run_dir=str(run_dir),
         main_metric=find_metric_name(app),
+        model_role=app.model,
+        role_counts=dict(counts),
     )
 
 

@@ -218,6 +218,7 @@ async def run(
 
             async def submit(trackers: list[Observer]) -> History:
                 state.observers.extend(trackers)
+                state.trackers = trackers
                 with follow_stop(stop, state.observers) as state.stop:
                     return await run_as_job(state, workers, offload, monitor, trace_dir)
 
@@ -231,6 +232,7 @@ async def run(
 
         async def body(trackers: list[Observer]) -> History:
             state.observers.extend(trackers)
+            state.trackers = trackers
             is_watched = bool(state.observers) or on_control is not None
             has_deadline = any(role.options.get("deadline_s") for role in deployed.samples())  # a test would use it up
             state.may_work_ahead = engine != "sim" and not is_watched and not has_deadline

@@ -110,6 +110,12 @@ class Series:
         return key[1] if key else None
 
     @property
+    def kind(self) -> str | None:
+        """The name of the roles that log the primary metric, or the id of the one that holds the run's model."""
+        key = self._primary_key()
+        return key[0] if key else None
+
+    @property
     def main_metric(self) -> str | None:
         """The primary metric if it rates a model, unlike the arbitrary number that is drawn for lack of such a one."""
         return name if (name := self.primary) == self.named or name in SCORED_METRICS else None

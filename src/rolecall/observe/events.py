@@ -286,6 +286,8 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     rounds: int | None = None
     run_dir: str | None = None
     main_metric: str | None = None
+    model_role: str | None = None
+    role_counts: dict[str, int] = {}
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import IO, TYPE_CHECKING, Any
 
@@ -46,6 +47,7 @@ def progress_for(out: IO[str], verbose: bool = False) -> PlainProgress:
 class PlainProgress:
     """Writes a line of plain text for each round, or at most one a second if there are no rounds.
 
+    A round that some roles have not reported yet is marked, and written again when all have.
     It shows warnings and errors of the log, or with `verbose` the whole log.
     """
 
@@ -55,14 +57,15 @@ class PlainProgress:
         self.plan: RunInfo | None = None
         self._out = out
         self._current: float | None = None
-        self._reports = 0
+        self._source: tuple[str | None, str | None] = (None, None)
+        self._reports = Counter[float]()
+        self._partly_shown: set[float] = set()
         self._shown: float | None = None
         self._shown_at_s = float("-inf")
         self._latest_s = 0.0
         self._dead_letters = 0
         self._latest: dict[RoleId, dict[str, Any]] = {}
         self._simulated = ""
-        self._is_numbered_node = False
 
     def started(self, plan: RunInfo) -> None:
         """Write the name and the size of the run."""
@@ -79,7 +82,6 @@ class PlainProgress:
                 self._latest.setdefault(record.role, {}).update(record.values)
                 x = self.series.add(record)
                 if x is not None:
-                    self._is_numbered_node = record.role.partition("/")[0][-1:].isdigit()
                     self.moved(x, record.time_s)
             case DeadLetter():
                 self._dead_letter(record)
@@ -92,18 +94,28 @@ class PlainProgress:
 
     def moved(self, x: float, time_s: float) -> None:
         """Show the primary metric at `x` once all of its roles have logged it."""
+        if self._source != (source := (self.series.kind, self.series.primary)):
+            self._source, self._current, self._shown = source, None, None
+            self._reports.clear()
+            self._partly_shown.clear()
         if x != self._current:
             self._flush()
-            self._current, self._reports = x, 0
-        self._reports += 1
+            if self._current is not None and not self._is_partial(self._current):
+                del self._reports[self._current]
+            self._current = x
+        self._reports[x] += 1
         self._latest_s = time_s
         # In the first round, other metrics may come before the main one.
         known = self._shown is not None or self.series.primary == (self.series.named or "accuracy")
-        reporters = self.series.reporters()
-        if self._shown is None and self.plan is not None and self._is_numbered_node:
-            reporters = max(reporters, self.plan.nodes)  # the other peers are not known before they report
-        if known and self._reports >= reporters:
+        if known and self._reports[x] >= self._count_reporters():
             self._flush()
+
+    def _count_reporters(self) -> int:
+        planned = 0 if self.plan is None else self.plan.role_counts.get(self.series.kind or "", 0)
+        return max(planned, self.series.reporters())
+
+    def _is_partial(self, x: float) -> bool:
+        return self.series.clock == "round" and self._reports[x] < self._count_reporters()
 
     def finished(self, summary: Summary) -> None:
         """Write the curve and the result."""
@@ -181,11 +193,32 @@ class PlainProgress:
 
     def _flush(self) -> None:
         x, clock = self._current, self.series.clock
-        if x is None or x == self._shown or (clock != "round" and self._latest_s - self._shown_at_s < 1):
+        if x is None or (clock != "round" and self._latest_s - self._shown_at_s < 1):
             return
+        is_partial = self._is_partial(x)
+        if is_partial if x in self._partly_shown else x == self._shown:
+            return
+        (self._partly_shown.add if is_partial else self._partly_shown.discard)(x)
         self._shown, self._shown_at_s = x, self._latest_s
         took = "" if clock == "time_s" else f"  {self._latest_s:6.1f} s"
-        self.log(f"{_position(clock, x, self.plan)}  {self.values_at(x)}{took}")
+        part = f"  ({self._reports[x]} of {self._count_reporters()} roles)" if is_partial else ""
+        self.log(f"{self._position(x)}  {self.values_at(x)}{took}{part}")
+
+    def _position(self, x: float) -> str:
+        clock, plan = self.series.clock, self.plan
+        if clock == "time_s":
+            return f"{x:8.1f} s"
+        if self._is_before_model():
+            return f"{printable(self.series.kind or '')}'s {clock} {x:.0f}"
+        total = plan.rounds if plan and clock == "round" else None
+        return f"{clock} {x:>{len(str(total))}.0f}/{total}" if total else f"{clock} {x:>4.0f}"
+
+    def _is_before_model(self) -> bool:
+        """Return whether only training is known so far; below the root of a tree, it has rounds of its own."""
+        role = self.plan and self.plan.model_role
+        if not role or role in self._latest or not (self.series.primary or "").startswith("train_"):
+            return False
+        return self.series.kind != role.rpartition("/")[2]
 
     def _log_latest(self) -> None:
         """Write the last metrics of each role, the only result of an application that trains no model."""
@@ -228,10 +261,8 @@ class LiveProgress(PlainProgress):
     def moved(self, x: float, time_s: float) -> None:
         """Move the bar, and redraw the curve a few times a second."""
         clock = self.series.clock
-        done = x if clock == "round" else None
-        self._bar.update(
-            self._task, completed=done, description=f"{_position(clock, x, self.plan)}  {self.values_at(x)}"
-        )
+        done = x if clock == "round" and not self._is_before_model() else None
+        self._bar.update(self._task, completed=done, description=f"{self._position(x)}  {self.values_at(x)}")
         now = self._clock()
         if now - self._redrawn_at >= 1 / _REDRAWS_PER_S and self._console.height >= _ROWS_FOR_LIVE_CURVE:
             self._redrawn_at = now
@@ -283,13 +314,6 @@ def _bar() -> Progress:
         TimeElapsedColumn(),
     )
     return Progress(*columns, auto_refresh=False)
-
-
-def _position(clock: str, x: float, plan: RunInfo | None) -> str:
-    if clock == "time_s":
-        return f"{x:8.1f} s"
-    total = plan.rounds if plan and clock == "round" else None
-    return f"{clock} {x:>{len(str(total))}.0f}/{total}" if total else f"{clock} {x:>4.0f}"
 
 
 def _result(summary: Summary) -> str:

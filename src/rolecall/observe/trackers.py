@@ -21,6 +21,7 @@ import anyio.to_thread
 
 from rolecall.app.spec import App
 from rolecall.core.errors import ConfigError, summary_of
+from rolecall.core.privacy_account import is_epsilon_correction
 from rolecall.core.records import Metric, Observer, Record
 from rolecall.observe.curve import clock_of
 from rolecall.observe.tracker_clients import TRACKERS, TrackedValues, Tracker
@@ -161,15 +162,21 @@ class _Steps:
     """Numbers metrics for the trackers whose steps are whole numbers.
 
     A whole round or step is taken as it is. From the first fractional one on, a role's steps are counted, and the exact
-    value is logged as a metric of its own. Metrics without a round are numbered by the milliseconds of the run.
+    value is logged as a metric of its own. Metrics without a round are numbered by the milliseconds of the run,
+    but a corrected epsilon takes the place of the last one.
     """
 
     def __init__(self) -> None:
         self._last: dict[tuple[str, str], tuple[float, int]] = {}
         self._counted: set[tuple[str, str]] = set()
+        self._private_rounds: dict[str, int] = {}
 
     def convert(self, metric: Metric, wall_time_s: float) -> TrackedValues:
         """Return a metric under the names and at the step that it has in trackers."""
+        if (round_ := self._private_rounds.get(metric.role)) is not None and is_epsilon_correction(metric.values):
+            metric = Metric(metric.time_s, metric.role, {**metric.values, "round": round_})
+        elif "epsilon" in metric.values and isinstance(round_ := metric.values.get("round"), int):
+            self._private_rounds[metric.role] = max(round_, self._private_rounds.get(metric.role, 0))
         clock = clock_of(metric.values)
         axis = (str(metric.role), clock)
         position: Any = metric.time_s if clock == "time_s" else metric.values[clock]

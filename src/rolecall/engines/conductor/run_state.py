@@ -131,6 +131,7 @@ class RunState:
         self._warned: set[str] = set()
         self.best: BestModel | None = None if checkpoints is None else checkpoints.resumed_best
         """The best tested round that the nodes have handed over so far."""
+        self.trackers: Sequence[Observer] = ()
         self.policies, self.repeats = FailurePolicies(deployed), RepeatedMetrics()
         self.lost_nodes: dict[str, str] = {}
         """Each node that has been lost, also if it has come back, and why."""
@@ -158,11 +159,18 @@ class RunState:
     def observe(self, record: Record) -> None:
         """Pass a record to the observers, unless it is a metric that a restarted role has logged before."""
         if self.policies.any_restarts and isinstance(record, Metric):
-            if (new := self.repeats.filter(record)) is None:
+            if (new := self.repeats.filter(record)) is not record:
+                self.revise(record)
+            if new is None:
                 return
             record = new
         for observer in self.observers:
             observer(record)
+
+    def revise(self, metric: Metric) -> None:
+        """Give the trackers a metric of a repeated round; unlike `History`, they have copied the earlier numbers."""
+        for tracker in self.trackers:
+            tracker(metric)
 
     @property
     def node_observers(self) -> list[Observer]:

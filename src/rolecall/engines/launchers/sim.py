@@ -507,6 +507,7 @@ class _Aside:
             checkpoints=outer.checkpoints,
             is_script=outer.is_script,
         )
+        run.trackers = [self._observer(tracker) for tracker in outer.trackers]
         run.cache = outer.cache
         run.sent_bytes = outer.sent_bytes
         try:

@@ -80,6 +80,8 @@ class RecordMirror:
             known.append(metric)
             return metric
         before, known[index] = known[index], metric
+        if metric.values != before.values:
+            self._run.revise(metric)
         if (epsilon := metric.values.get("epsilon")) is None or epsilon == before.values["epsilon"]:
             return None
         return extract_epsilons(metric)  # a repeated round spends privacy again
