@@ -37,6 +37,8 @@ __all__ = ("ConfirmingClient", "DynamicCoordinator", "DynamicRegularizer", "app"
 logger = logging.getLogger(__name__)
 _SUM = "feddyn.changes"
 _ALTERED = "feddyn: if %s= alters updates, the model converges to a wrong point. %s."
+_STALE = "feddyn: %s last counted in round %d. While it fails, its sum of changes biases the model."
+_MOST_CHANCES = 10
 
 
 class DynamicRegularizer(Objective):
@@ -121,6 +123,10 @@ class DynamicCoordinator(Coordinator):
         super()._close_round(good, failures, round)
         self._replied = tuple(good)  # `merged` may get only their mean
         self.changes.clients = max(self.changes.clients, len({*self.trainers, *self.changes.last, *good, *failures}))
+        chances = (len(good) + len(failures)) / max(1, self.changes.clients)  # of a client in a round
+        for who in failures:
+            if (round - (last := self.changes.last.get(who, round))) * chances >= _MOST_CHANCES:
+                warn_once(self, "stale", _STALE, who, last)
         if not isinstance(getattr(self, "upload_codec", None), ErrorFeedback | Lossless | Uncompressed | None):
             warn_once(self, "upload", _ALTERED, "upload", "Wrap a lossy codec in error feedback: ef(...)")
 

@@ -8,7 +8,7 @@ are broken in turn. The model of the run is that of the cluster in which most cl
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Unpack
 
 import msgspec
@@ -29,7 +29,7 @@ __all__ = ("ClusterCoordinator", "ClusterTrainer", "app")
 
 
 class Clusters(msgspec.Struct):
-    """The model of each cluster, and the cluster that each client has chosen last."""
+    """The model of each cluster, and the cluster in which each client has trained last."""
 
     models: list[Tensors] = []
     of: dict[rc.RoleId, int] = {}
@@ -49,7 +49,8 @@ class ClusterTrainer(PersonalTrainer):
         return index
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
-        start = self.own.params or params
+        if (start := self.own.params) is None:
+            raise rc.errors.CallerError(f"{self.id}: it has restarted since it chose its cluster.")
         update = await super().fitted(start, step, seed)
         return msgspec.structs.replace(update, params=await merging(self, params, _move, update.params, start, params))
 
@@ -59,6 +60,7 @@ class ClusterCoordinator(PersonalCoordinator):
 
     trainers: rc.Group[ClusterTrainer] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
     clustering = rc.State(Clusters)
+    _choices: Mapping[rc.RoleId, int] = {}
     _outdated: tuple[int, Collection[rc.RoleId]] = (0, ())
     """The last round whose models were offered for a test, and the clients that have missed them."""
 
@@ -72,8 +74,8 @@ class ClusterCoordinator(PersonalCoordinator):
             state.of = {who: index for who, index in state.of.items() if index < self.clusters}
         state.models = [*state.models, *[params] * self.clusters][: self.clusters]
         choices = await self._offer(self.patient(self.trainers.only(chosen)), round)
-        state.of |= {who: index % self.clusters for who, index in choices.items()}
-        self._transformed_models = {who.home: f"cluster{state.of[who]}" for who in choices}
+        self._choices = {who: index % self.clusters for who, index in choices.items()}
+        self._transformed_models = {who.home: f"cluster{index}" for who, index in self._choices.items()}
         try:
             replies = await super().ask([who for who in chosen if who in choices], round, params)
         except rc.errors.QuorumMissed:
@@ -83,6 +85,7 @@ class ClusterCoordinator(PersonalCoordinator):
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         state, models, round = self.clustering, list(self.clustering.models), self.state.round + 1
+        state.of |= {who: index for who, index in self._choices.items() if who in sent}
         groups = [{who: sent[who] for who in sent if state.of[who] == index} for index in range(self.clusters)]
         least = min(self.least_updates, max(map(len, groups)))  # if no cluster has enough, the rule raises its error
         for index, updates in enumerate(groups):
@@ -110,7 +113,7 @@ class ClusterCoordinator(PersonalCoordinator):
 
     def _count_missing(self, sent: Collection[rc.RoleId], index: int) -> int:
         """Return how many clients that may belong to a cluster have failed, or would be selected but are lost."""
-        of, selected = self.clustering.of, self._selected
+        of, selected = {**self.clustering.of, **self._choices}, self._selected
         failed = sum(who not in sent and of.get(who, index) == index for who in selected)
         lost = sum(of[who] == index and who not in self.trainers for who in of.keys() - selected)
         return failed + min(lost, lost * len(selected) // max(1, len(self.trainers)))

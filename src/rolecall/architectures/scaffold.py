@@ -41,6 +41,8 @@ class Variates(msgspec.Struct):
     of: dict[rc.RoleId, Variate] = {}
     failures: dict[rc.RoleId, int] = {}
     """How often in a row some of them have failed."""
+    patience: dict[rc.RoleId, int] = {}
+    """The failures in a row that cost a client its variate. It doubles each time, or a flaky one would never settle."""
 
 
 class ControlledTrainer(Trainer):
@@ -76,13 +78,14 @@ class ControlledCoordinator(Coordinator):
     def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
         """Forget the variate of a client that keeps failing: the others' corrections would no longer cancel."""
         super()._close_round(good, failures, round)
-        counts = self.variates.failures
+        counts, patience = self.variates.failures, self.variates.patience
         for who in good:
             counts.pop(who, None)
         for who in failures.keys() & self.variates.of.keys():
             counts[who] = counts.get(who, 0) + 1
-            if counts[who] == _MOST_FAILURES:
-                del self.variates.of[who], counts[who]
+            if counts[who] == patience.get(who, _MOST_FAILURES):
+                patience[who] = 2 * counts.pop(who)
+                del self.variates.of[who]
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
         try:

@@ -16,7 +16,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_of_lost_state
 from rolecall.architectures.base.training.local import compute_gradient, count_samples, may_keep_memory, train_locally
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.releasing import ReleasingClient
@@ -143,6 +143,8 @@ class LocalTester(rc.Role):
             raise rc.errors.ElementError(self.id, "data", "no part of it is held out to test a model on", hint=hint)
         if not len(held_out):  # of a single sample
             return learn.Score(accuracy=0.0, loss=0.0, samples=0)
+        is_personal = getattr(self, "has_personal_model", False) or getattr(self.model, "has_personal_layers", False)
+        warn_of_lost_state(self, is_personal)
         evaluate = computation(self.model.evaluate, self.model, held_out)
         score = await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)
         self.log(**{f"client_{name}": value for name, value in numbers(score).items()}, round=round)
