@@ -114,21 +114,34 @@ class AuxiliaryVariable(MixingWorker):
             self.logger.warning(text, self._mixed_rounds, self.state.round)
 
     async def rejoin_peers(self) -> None:
-        if self.weights and not self.neighbours and not self._is_deserted:  # alone, it would run through its rounds
+        await self._await_workers()
+        await super().rejoin_peers()
+
+    async def _await_workers(self) -> None:
+        """Wait for a while if all workers are away; alone, it would run through its rounds."""
+        if self.weights and not self.neighbours and not self._is_deserted:
             with awaiting_return(self, RETURN_WAIT_S if is_restarted(self) else self.deadline_s or RETURN_WAIT_S):
                 await self.neighbours.wait(1)
         self._is_deserted = not self.neighbours
-        await super().rejoin_peers()
 
     async def collected(self, round: int) -> Mapping[rc.RoleId, SharedModel]:
+        if self.deadline_s is not None:
+            await self._await_first_model(round)
+        while not (found := await super().collected(round)) and not self.neighbours and not self._is_deserted:
+            self._sent_round = round - 1  # its model was lost with them, so those that return mix in this round
+            await self._await_workers()
+            await self._await_first_model(round)  # meanwhile, the others return too
+            await self.share(self.params, round)
+        if found:
+            self._mixed_rounds = round + 1
+        return found
+
+    async def _await_first_model(self, round: int) -> None:
         buffer = cast(Any, self.models).buffer
-        while self.deadline_s is not None and (sources := await self.sources_in(round)):
+        while sources := await self.sources_in(round):
             with self.waiting_for(sources.__iter__, round + 1, "exchange"), anyio.CancelScope() as self._wait:
                 buffer.put_first([await buffer.take(round)], attrgetter("params.nbytes"))  # an inbox cannot peek
                 break
-        if found := await super().collected(round):
-            self._mixed_rounds = round + 1
-        return found
 
     async def note_absent_peer(self, who: rc.RoleId) -> None:
         await super().note_absent_peer(who)
@@ -138,6 +151,10 @@ class AuxiliaryVariable(MixingWorker):
     def _make_greeting(self, who: rc.RoleId) -> PeerGreeting:
         """Tell a worker that it is behind only if it has missed a mixing step."""
         return structs.replace(super()._make_greeting(who), finished=max(0, self._mixed_rounds - 1))
+
+    def describe_model(self) -> CommonModel:
+        """Return the model with the round of its last mixing step; a worker would skip the rounds since then."""
+        return structs.replace(super().describe_model(), round=self._mixed_rounds)
 
     async def adopt_model(self, found: CommonModel) -> None:
         """Keep a model that has been mixed; a single worker's is no substitute for it."""

@@ -334,6 +334,8 @@ def _describe_failures(failures: Sequence[RoleFailure]) -> list[str]:
     lines = []
     for role, last in {failure.role: failure for failure in failures}.items():
         action = {"rerun": "rerun", "reassign": f"reassigned to {last.to}"}.get(last.action, "resigned")
+        if last.to is None and last.action != "resign":
+            action = "not back at the end"
         restarts = f", {_count(last.restarts, 'restart')}" if last.restarts else ""
         lines.append(f"{role} {action} ({last.cause}{restarts})")
     return lines

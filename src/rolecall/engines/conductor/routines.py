@@ -14,6 +14,7 @@ from rolecall.app.structure import calls
 from rolecall.core import errors
 from rolecall.core.declarations import declarations
 from rolecall.core.ids import RoleId
+from rolecall.core.records import Record, Status, StatusChange
 from rolecall.engines.conductor.attendance import can_catch_up
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.deploying import Deployer
@@ -55,6 +56,7 @@ class Routines:
         self._finished: set[RoleId] = set()
         """Roles with a snapshot from after their main routine, which is therefore not started again."""
         self._hung: set[RoleId] = set()
+        self._paused: set[RoleId] = set()
         self._tasks: TaskGroup | None = None
 
     async def start(self, tasks: TaskGroup) -> None:
@@ -68,6 +70,7 @@ class Routines:
         self._run.observers.append(self._run.outcome.observe)
         self.deployer.open(tasks)
         if self._run.policies.any_restarts:
+            self._run.observers.append(self._note_pause)
             self.supervisor.open(tasks)
             tasks.start_soon(self.snapshots.run)
         seen: Counter[str] = Counter()
@@ -86,6 +89,10 @@ class Routines:
         self.supervisor.close()
         if not self.deployer.is_admitting:  # else the last checkpoint would hold roles that were not restored
             self.snapshots.release()
+
+    def _note_pause(self, record: Record) -> None:
+        if isinstance(record, StatusChange):
+            (self._paused.add if record.status == Status.PAUSED.value else self._paused.discard)(record.role)
 
     def _list_running(self) -> dict[str, str]:
         running = {f"{role}.main": node for role, node in self._mains.items()}
@@ -217,6 +224,8 @@ class Routines:
         failure = failure_of(f"node {node}", "the run", loss)
         others = None if roles is None else self.supervisor.take_over(node, roles, "lost", why, failure)
         self._run.lose(node, why, failure, others, level)
+        for role in sorted(self._paused.intersection(roles or (), self.supervisor.outages)):
+            self._run.log("warning", role, "it was paused, but continues after its restart. Pause it again then")
         for role in [role for role, home in self._mains.items() if home == node]:
             del self._mains[role]
             if is_at_work:

@@ -131,6 +131,8 @@ class RunState:
         self._warned: set[str] = set()
         self.best: BestModel | None = None if checkpoints is None else checkpoints.resumed_best
         """The best tested round that the nodes have handed over so far."""
+        self.unrestored: set[RoleId] = set()
+        """The roles whose restart the end of the run has cut off."""
         self.trackers: Sequence[Observer] = ()
         self.policies, self.repeats = FailurePolicies(deployed), RepeatedMetrics()
         self.lost_nodes: dict[str, str] = {}

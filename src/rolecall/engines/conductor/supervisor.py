@@ -94,6 +94,7 @@ class Supervisor:
     def close(self) -> None:
         """Restart no more roles, and list those that are not back."""
         self._tasks = None
+        self._run.unrestored.update(self.outages)
         for outage in list(self.outages.values()):
             self._end(outage, self._run.policies.of(outage.role), None)
 
