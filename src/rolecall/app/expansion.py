@@ -33,6 +33,7 @@ from rolecall.app.spec import (
     Limits,
     Members,
     NodeSpec,
+    Options,
     PodSettings,
     RoleSpec,
     SourceMap,
@@ -71,7 +72,7 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
     app, overrides = override_limits(app, (overrides,) if isinstance(overrides, str) else overrides)
     if not app.is_expanded:
         written = with_presets(_substituted(app, overrides))
-        result = _Expansion(written, _seed(written, seed), with_fields(app, parameters=written.parameters)).app()
+        result = _Expansion(written, _seed(written, seed), _find_origin(app, written.parameters)).app()
     elif override := next(iter(overrides), None):
         problem = f"it is already expanded, so `--set {override}` has no effect"
         raise app.source.error((), problem, "Run the original application file")
@@ -83,6 +84,13 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
         problem = f"found {size}, expected at least {LEAST_MESSAGE_BYTES} (1 MiB)"
         raise result.source.error(("limits", "message_bytes"), problem)
     return result
+
+
+def _find_origin(app: App, parameters: Options) -> App | None:
+    """Return the application with its overridden parameters, unless they would then count as the user's own."""
+    origin = with_fields(app, parameters=parameters)
+    before, after = (separate_own_parameters(tree_of(each)).get("roles") for each in (app, origin))
+    return origin if before == after else None
 
 
 def unfold_population(app: App) -> App:
@@ -174,7 +182,7 @@ def with_presets(app: App) -> App:
 class _Expansion:
     """One expansion of an application, whose parameters and presets are replaced already."""
 
-    def __init__(self, app: App, seed: int, origin: App) -> None:
+    def __init__(self, app: App, seed: int, origin: App | None) -> None:
         self.origin = origin
         self.written, self.seed, self.source = app, seed, app.source
         self.origins: dict[KeyPath, KeyPath] = {}

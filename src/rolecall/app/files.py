@@ -7,8 +7,10 @@ variable `app`; a directory stands for the `app.yaml` or `app.py` in it.
 from __future__ import annotations
 
 import codecs
+import enum
 import logging
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -221,6 +223,12 @@ def is_saved_as(app: App, content: bytes) -> bool:
     return content == _render(app).encode() or content == dump(_with_public_paths(written(app))).encode()
 
 
+def list_live(content: bytes) -> list[str]:
+    """Return the kinds of the objects for which a saved application has only a marker."""
+    found = re.findall(rb"""\$live["']?: *["']?([^"'}\r\n]{1,100})""", content)
+    return sorted({kind.decode(errors="replace") for kind in found})
+
+
 def _render(app: App) -> str:
     tables: dict[int, list[Any] | None] = {}
 
@@ -265,6 +273,8 @@ def written(app: App, marker: Marker = _live) -> dict[str, Any]:
         _name_references(spec, marker)
         for element in spec.get("elements", {}).values():
             _name_references(element, marker)
+    if "presets" in tree:
+        tree["presets"] = {str(importing.reference(key) or key): spec for key, spec in tree["presets"].items()}
     return {key: _written(part, marker) for key, part in tree.items()}
 
 
@@ -287,13 +297,18 @@ def _written(value: Any, marker: Marker) -> Any:
     if isinstance(value, dict):
         if is_packed(value):
             return value
-        return {
-            key if isinstance(key, (bool, int, float)) else str(importing.reference(key) or key): _written(item, marker)
-            for key, item in value.items()
-        }
+        keys = [*map(_plain_key, value)]
+        if not {*map(type, keys)} <= {str, bool, int, float}:  # such as a tuple, which would come back as text
+            return marker(value)
+        return {key: _written(item, marker) for key, item in zip(keys, value.values(), strict=True)}
     if isinstance(value, list) and not _is_data(value):
         return [_written(item, marker) for item in value]
     return value if _is_data(value) else marker(value)
+
+
+def _plain_key(key: Any) -> Any:
+    found = key.value if isinstance(key, enum.Enum) else plain(key)
+    return found if found == key else key
 
 
 def _is_data(value: Any) -> bool:

@@ -58,7 +58,8 @@ class Population(OnDemand[Mapping[str, RoleSpec]]):
     Attributes:
         samples: for each node, the first node whose roles are equal but for `$ordinal`, `$node`, `$role` and the
             objects of a `$cycle`. Checking that one checks them all.
-        origin: the application before it was expanded, with the parameters that were used.
+        origin: the application before it was expanded, with the parameters that were used; None if that would
+            expand to other roles.
         template: an application whose `nodes` and `roles` expand to these without parameters or presets; None if
             some values differ from node to node in other ways than by `$ordinal`, `$node` and `$role`.
     """
@@ -67,7 +68,7 @@ class Population(OnDemand[Mapping[str, RoleSpec]]):
         self,
         samples: Mapping[str, str],
         compute: Callable[[str], Mapping[str, RoleSpec]],
-        origin: App,
+        origin: App | None,
         template: App | None = None,
     ) -> None:
         super().__init__(samples, compute, samples)
@@ -135,10 +136,10 @@ def fold_population(app: App) -> App:
 
 def compact(app: App) -> App:
     """Return an application that expands to the given one, and lists no large population node by node."""
-    if not isinstance(app.roles, Population):
+    if not isinstance(app.roles, Population) or (origin := app.roles.origin) is None:
         return app
     targets = (target for of in app.relationships.values() for target in of.values())
     if any(isinstance(target, Topology) and target.topology.startswith("file(") for target in targets):
         return app  # only the expanded application has the absolute path
-    located = {"import_from": app.import_from, "containers": app.containers, "limits": app.limits}
-    return with_fields(app.roles.origin, seed=app.seed, heartbeat_timeout_s=app.heartbeat_timeout_s, **located)
+    unexpanded = ("parameters", "nodes", "roles", "relationships", "presets", "start", "is_expanded")
+    return with_fields(origin, **{name: getattr(app, name) for name in app.__struct_fields__ if name not in unexpanded})

@@ -8,7 +8,7 @@ import re
 import zlib
 from functools import partial
 from numbers import Real
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from rolecall.app import importing
 from rolecall.core.annotations import signature_of
@@ -35,7 +35,7 @@ def describe_function(function: Any) -> str:
     for name, value in [("", each) for each in function.args] + [(f"{k}=", v) for k, v in function.keywords.items()]:
         if isinstance(value, partial) or hasattr(value, "__qualname__"):
             shown.append(name + describe_function(value))
-        elif (_is_number_or_function(value) or isinstance(value, Real)) and len(str(value)) <= 40:
+        elif _is_number_or_function(value) and len(str(value)) <= 40:
             shown.append(f"{name}{value}")
         else:
             withheld.append(f"{name}{value!r}")
@@ -71,6 +71,8 @@ class _SettingsPacker(ObjectPacker):
         kind = type(value)
         if kind in (list, tuple, dict) or inspect.isclass(value) or inspect.isfunction(value):
             return super().entry_of(value)
+        if kind.__module__ == "numpy" and isinstance(value, Real):  # a Python number could round differently
+            return ["called", f"numpy:{kind.__name__}", self._all([cast(Any, value).item()]), [], None, [], []]
         if kind is partial and all(map(_is_number_or_function, (value.func, *value.args, *value.keywords.values()))):
             return super().entry_of(value)  # such as a learning-rate schedule
         if kind.__module__.startswith("rolecall."):
@@ -88,8 +90,8 @@ class _SettingsPacker(ObjectPacker):
 
 def _is_number_or_function(value: Any) -> bool:
     if type(value) in (list, tuple):  # such as milestones
-        return all(type(each) in (int, float) for each in value)
-    return value is None or type(value) in (bool, int, float, partial) or inspect.isfunction(value)
+        return all(isinstance(each, Real) for each in value)
+    return value is None or isinstance(value, Real) or type(value) is partial or inspect.isfunction(value)
 
 
 def _list_public_fields(kind: type) -> set[str]:

@@ -534,6 +534,8 @@ def replay(
         differences = before.differences(_RunFiles(made[0]))
         for difference in differences:
             shared.notify(f"replay: {difference}")
+        if differences and before.summary.get("epsilon") is not None:
+            shared.notify("replay: a private run repeats its noise only if it has a noise_seed")
         if differences:
             raise typer.Exit(1) from None
         shared.notify(f"replay: as in {run}: {before.summary_line()}")

@@ -13,10 +13,11 @@ import anyio
 import anyio.to_thread
 from msgspec import structs
 
+from rolecall.app import importing
 from rolecall.app.main_metric import find_metric_name
 from rolecall.app.name_patterns import list_templates
 from rolecall.app.resolution import Deployment
-from rolecall.app.spec import App
+from rolecall.app.spec import App, with_fields
 from rolecall.app.structure import role_ids
 from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency
 from rolecall.core.records import Observer, Record
@@ -146,7 +147,9 @@ async def record_script(
         stack.callback(directory.close)
         directory.checkpoint_every = options.checkpoint_every
         made = Recording(directory, describe_run(app, app.name, options.engine, directory.path), logger.warning)
-        made.begin(app, for_storage(structs.replace(options, runs_dir=str(directory.path.parent))), resumed)
+        made.begin(
+            _locate_script(app), for_storage(structs.replace(options, runs_dir=str(directory.path.parent))), resumed
+        )
         return made, WriterThread(made.record, on_error=partial(setattr, made, "write_error")).__enter__()
 
     def end(outcome: History | BaseException) -> None:
@@ -178,6 +181,13 @@ async def record_script(
         finally:
             with anyio.CancelScope(shield=True):
                 await anyio.to_thread.run_sync(end, outcome)
+
+
+def _locate_script(app: App) -> App:
+    """Return an application that finds the script's classes, and the modules beside it, from any directory."""
+    if app.import_from or (name := importing.script()) is None or (file := importing.own_file(name)) is None:
+        return app
+    return with_fields(app, import_from=[str(importing.home_of(file)[0])])
 
 
 def describe_run(app: App, architecture: str, engine: str, run_dir: Path) -> RunInfo:
