@@ -11,7 +11,7 @@ import copy
 import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
@@ -159,6 +159,7 @@ def snapshot_type(role_class: type[Role]) -> Any:
     return RoleSnapshot[None if state is None else state.type, _extra_type(role_class)]  # type: ignore[misc]
 
 
+@lru_cache(maxsize=64)  # with a failure policy, each round asks once for every open role
 def _extra_type(role_class: type[Role]) -> Any:
     try:
         return function_hints(role_class.snapshot, role_class).get("return", Any)

@@ -308,7 +308,7 @@ def _checked_header(data: bytes | memoryview) -> tuple[_TensorsHeader, tuple[str
 
 # A model comes again and again with the same header. Long ones are left out: nobody shall fill our memory.
 _known_header = lru_cache(maxsize=32)(_checked_header)
-_CACHED_MAX = 8_192
+_CACHED_MAX = 65_536
 
 
 def _tensors_of(data: bytes) -> Tensors:
