@@ -175,8 +175,8 @@ class _Steps:
         """Return a metric under the names and at the step that it has in trackers."""
         if (round_ := self._private_rounds.get(metric.role)) is not None and is_epsilon_correction(metric.values):
             metric = Metric(metric.time_s, metric.role, {**metric.values, "round": round_})
-        elif "epsilon" in metric.values and isinstance(round_ := metric.values.get("round"), int):
-            self._private_rounds[metric.role] = max(round_, self._private_rounds.get(metric.role, 0))
+        elif "epsilon" in metric.values and isinstance(logged := metric.values.get("round"), int):
+            self._private_rounds[metric.role] = max(logged, self._private_rounds.get(metric.role, 0))
         clock = clock_of(metric.values)
         axis = (str(metric.role), clock)
         position: Any = metric.time_s if clock == "time_s" else metric.values[clock]

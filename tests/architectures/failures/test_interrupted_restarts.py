@@ -10,7 +10,9 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import easgd, fedavg
-from rolecall.learn import FedAdam
+from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.recovery.checkpoints import checkpoints_for
+from rolecall.learn import FedAdam, Objective
 
 from .test_outdated_state import run_with_outages
 from .test_total_outages import away, build
@@ -61,3 +63,26 @@ def test_restart_of_a_paused_role_says_that_the_pause_has_ended():
 
     rc.simulate(main, seed=1, threads="inline")
     assert sum("it was paused" in line for line in lines) == 1
+
+
+def test_checkpoint_has_the_snapshot_of_a_client_that_awaits_its_restart(tmp_path, monkeypatch):
+    class Counting(Objective):
+        def on_end(self, net, context):
+            context.state["trainings"] = counts[context.client] = context.state.get("trainings", 0) + 1
+
+    def make_state(deployed, *args, **options):
+        return RunState(deployed, *args, **options, checkpoints=checkpoints_for(deployed, tmp_path, 100, None))
+
+    async def main():
+        app = rc.with_policy(build(fedavg, rounds=8, objective=Counting()), "rerun", backoff_s=30)
+        async with rc.simulation(app) as sim:
+            await sim.until(lambda: counts.get("client2") == 5)
+            sim.at(sim.time_s).crash("client2", how="reset")
+            await sim.finished()
+
+    counts = {}
+    with monkeypatch.context() as patched:
+        patched.setattr("rolecall.testing.harness.RunState", make_state)
+        rc.simulate(main, seed=1, threads="inline")
+    rc.run_sync(build(fedavg, rounds=9, objective=Counting()), engine="sim", resume=tmp_path)
+    assert (counts["client1"], counts["client2"]) == (9, 5)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import anyio
 import msgspec
 
@@ -54,3 +56,8 @@ class Starter(rc.Role):
         await pairs.call(Pair.ended)
         self.state = Detailed(len(pairs), "both ran")
         return self.state
+
+
+def read_slowly_and_fail():
+    time.sleep(1)  # rounds go on meanwhile
+    raise ValueError("a column is missing")

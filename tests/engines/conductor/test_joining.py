@@ -10,6 +10,7 @@ from typing import Any
 import anyio
 import numpy as np
 import pytest
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import fedavg
@@ -220,3 +221,24 @@ async def test_commands_find_a_node_that_joined_later() -> None:
         async with ControlTargets().of("late/role").connected() as client:
             assert await client.call("late/role", "hello") == 1
         stop.set()
+
+
+@pytest.mark.integration
+async def test_a_client_that_fails_to_join_is_never_selected() -> None:
+    joiner, data = Joiner(), rc.ElementSpec("tests.engines.conductor.joining_roles:read_slowly_and_fail")
+    app = rc.expand(rc.replace(federated(100_000), "server/coordinator", quorum=1.0))
+    trainer = app.roles["client3"]["trainer"]
+    trainer = structs.replace(trainer, elements={**trainer.elements, "data": data})
+
+    def control(handle):
+        async def join():
+            await joiner.begun.wait()
+            with pytest.raises(rc.errors.RolecallError, match="a column is missing"):
+                await handle.join("client3")
+            joiner.stop.set()
+
+        handle.tasks.append(join)
+
+    app = structs.replace(app, roles={**app.roles, "client3": {"trainer": trainer}})
+    history = await rc.run(app, engine="processes", observers=[joiner.record], stop=joiner.stop, on_control=control)
+    assert history.status == "stopped" and history.last("left_out") is None

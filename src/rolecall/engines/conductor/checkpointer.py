@@ -81,6 +81,8 @@ class Checkpointer:
         """Those of them that were past the last checkpoint, and may be past the next too."""
         self.returned: set[RoleId] = set()
         """Those whose main routines have returned."""
+        self.newer: dict[RoleId, TypedValue] = {}
+        """Snapshots for restarts that are newer than the last checkpoint; the next has them if their roles are lost."""
         self._asynchronous = run.asynchronous_roles
         self._saved_rounds: dict[RoleId, int] = {}
         self._is_asynchronous = run.is_asynchronous
@@ -421,12 +423,13 @@ class Checkpointer:
             self._round = max((counters[role] for role in self._asynchronous & counters.keys()), default=self._round)
         holder = self._find_holder(states, kept)
         model, best_model = await self._models(holder, states[holder]) if holder in states else (None, None)
+        self.newer = {role: saved for role, saved in self.newer.items() if role not in roles}
         app = self._run.app
         checkpoint = Checkpoint(
             application=app.name,
             seed=app.seed or 0,
             round=self._round,
-            roles=roles,
+            roles=self.newer | roles,
             best_model=self._run.best,
             legends=self._legends,
             criterion=self._criterion,

@@ -222,13 +222,18 @@ class Deployer:
         async with self._places.changing:  # first: it refuses roles whose node it does not know
             await self._connections.bind([node], self._roles)
         roles = [found.role for found in hosted]
-        await self._connections.announce(node, roles)
+        # Others call a role as soon as they know of it, so only one that may need them to start is announced first.
+        is_passive = all(role in self._run.roles and self._run.roles[role].is_passive for role in roles)
+        if not is_passive:
+            await self._connections.announce(node, roles)
         await self.restore(node, roles)
         layouts = await agent.set_up()
         for role in roles:
             if (error := self.not_set_up.pop(role, None)) is not None:
                 raise failure_of(role, "setup", error)
         self.data.compare(layouts)
+        if is_passive:
+            await self._connections.announce(node, roles)
         await self._on_ready(node, hosted)
         self._run.log("info", node, f"has joined: {', '.join(role.name for role in roles) or 'no role'}")
 
@@ -241,6 +246,8 @@ class Deployer:
         others = [role for role in roles if not self._snapshots.is_current(role)]
         if others and checkpoints is not None and node in self._run.lost_nodes:
             last = await anyio.to_thread.run_sync(checkpoints.last)
-            saved |= {role: last.roles[role] for role in others if last is not None and role in last.roles}
+            if last is not None and (found := {role: last.roles[role] for role in others if role in last.roles}):
+                self._run.log("warning", node, f"it returns with its state in the checkpoint after round {last.round}")
+                saved |= found
         if saved:
             await self._members.ask(node, Agent.restore_roles, saved)

@@ -105,6 +105,11 @@ class ResolvedRole(msgspec.Struct, frozen=True, kw_only=True):
         for source in self.elements.values():
             if source.save or source.restore or source.shared or hasattr(source.make, NEEDS_FITTED):
                 return False
+        return self.is_passive
+
+    @property
+    def is_passive(self) -> bool:
+        """Whether the role does nothing until it is called."""
         return _is_passive(self.role_class)
 
     @property
