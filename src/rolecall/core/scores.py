@@ -139,6 +139,11 @@ def scored_metric(values: Mapping[str, object], named: MainMetric | None = None)
     return None
 
 
+def uses_test_data(criterion: str | None) -> bool:
+    """Return whether a criterion such as "min loss", or the default one, may be measured on the run's test data."""
+    return not (criterion or "").rpartition(" ")[2].startswith(("client_", "personal_", "train_"))
+
+
 def score_of(values: Mapping[str, object], named: MainMetric | None = None) -> float | None:
     """Return the score of a round from its metrics, such as the accuracy or the negated loss. Higher is better."""
     found = scored_metric(values, named)

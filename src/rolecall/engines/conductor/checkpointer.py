@@ -14,7 +14,7 @@ from rolecall.app.main_metric import read_main_metric
 from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Record
-from rolecall.core.scores import MainMetric, list_candidates, score_of
+from rolecall.core.scores import STOPPING_SCORE, list_candidates, score_of
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.attendance import can_catch_up
 from rolecall.engines.conductor.final_states import CallAll, collect_best, whole_best
@@ -394,7 +394,16 @@ class Checkpointer:
             tests = [test for node, test in self._last_tests.items() if taken.holder and node == taken.holder.home]
         else:
             tests = [test for test in tests if test.values["round"] == self._round]
-        return taken._replace(checkpoint=msgspec.structs.replace(taken.checkpoint, score=_score(tests, self._metric)))
+        return taken._replace(checkpoint=msgspec.structs.replace(taken.checkpoint, score=self._score(tests)))
+
+    def _score(self, tests: list[Metric]) -> float | None:
+        """Return the score of a checkpoint from the tests of its round; of several peers, the mean."""
+        series = Series(tests, self._metric.name if self._metric else None)
+        values = {name: last for name in (STOPPING_SCORE, *series.names()) if (last := series.last(name)) is not None}
+        if self._rule is None or STOPPING_SCORE in values:
+            return score_of(values, self._metric)
+        scored = self._rule.score(values)  # only the peer that decides logs the score
+        return None if scored is None else float(scored[1])
 
     async def _take(self) -> _Taken:
         """Collect the snapshots of all roles, the metrics so far, and the last and the best model."""
@@ -510,9 +519,3 @@ class Checkpointer:
         earlier = self._checkpoints.earlier_metrics
         packed = pack_metrics([*earlier, *continue_time(metrics, earlier)])
         return msgspec.structs.replace(checkpoint, packed_metrics=packed)
-
-
-def _score(tests: list[Metric], named: MainMetric | None) -> float | None:
-    """Return the score of a checkpoint from the tests of its round; of several peers, the mean."""
-    series = Series(tests, named.name if named else None)
-    return score_of({each.name: series.last(each.name) for each in list_candidates(named)}, named)

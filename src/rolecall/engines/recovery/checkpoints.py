@@ -38,6 +38,7 @@ from rolecall.core.files import into_place, new_directory, remove_unfinished
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric
 from rolecall.core.role import Role
+from rolecall.core.scores import uses_test_data
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import list_keys
@@ -54,6 +55,8 @@ _CHECKPOINT, _MODEL = "{}-checkpoint.safetensors", {"last": "model.safetensors",
 CHECKPOINT_FILES = (*_MODEL.values(), PREPROCESSING_FILE, *(_CHECKPOINT.format(name) for name in (*_MODEL, "failed")))
 LAST_CHECKPOINT, ANY_CHECKPOINT = _CHECKPOINT.format("last"), _CHECKPOINT.format("*")
 _RELEASED_BYTES = 1 << 20
+
+_TEST_DATA = "the test data"
 
 logger = logging.getLogger(__name__)
 
@@ -325,13 +328,18 @@ def checkpoints_for(
     for used in {place, place if file is None else file.parent}:
         remove_unfinished(used, CHECKPOINT_FILES)
     data = _data_of(deployed)
-    parameters = _describe_settings(deployed.app) | describe_parts(deployed.app)
+    parameters = (
+        _describe_settings(deployed.app) | describe_parts(deployed.app) | {_TEST_DATA: _describe_test(deployed)}
+    )
     if file is None:
         return Checkpoints(place, every, None, None, data, parameters)
     resumed = _fitting(file, deployed)
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
     _warn_of_other_parameters(resumed.parameters, parameters)
+    if resumed.parameters.get(_TEST_DATA) not in (None, parameters[_TEST_DATA]) and uses_test_data(resumed.criterion):
+        logger.warning("resume: earlier scores are of other test data, so the best round is chosen from now on")
+        resumed = msgspec.structs.replace(resumed, best=None, best_model=None)
     return Checkpoints(place, every, resumed, file, data, parameters)
 
 
@@ -501,6 +509,15 @@ def _data_of(deployed: Deployment) -> dict[RoleId, str]:
     if has_protection(deployed.app, "secure"):  # which hides the sample counts
         return {role: _drop_sizes(data) for role, data in found.items()}
     return found
+
+
+def _describe_test(deployed: Deployment) -> str:
+    """Return whether there are test data, and their size if they are in memory; a file may move without changing."""
+    source = next((each.elements["test_data"] for each in deployed.samples() if "test_data" in each.elements), None)
+    if source is None:
+        return "missing"
+    size = re.search(r"^\w+ of (\d+)$", _in_short(source.options.get("dataset")))
+    return "given" if size is None else f"{size[1]} samples"
 
 
 def _drop_sizes(data: str) -> str:
