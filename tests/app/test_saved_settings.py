@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -26,7 +27,7 @@ def run_command(*words, cwd):
     return subprocess.run([sys.executable, *words], cwd=cwd, capture_output=True, text=True, timeout=200, check=False)
 
 
-@pytest.mark.parametrize("key", [np.int64(1), np.float64(0.5), None, (1, 2), float])
+@pytest.mark.parametrize("key", [np.int64(1), np.float64(0.5), None, (1, 2), float, Path("a.csv")])
 def test_keys_of_a_dict_keep_their_meaning_in_files_and_on_other_processes(key, tmp_path):
     given = {key: "own", "1": "text"}
     app = rc.expand(rc.replace(build(), "client*/trainer", Tagged, tag=given))

@@ -243,3 +243,11 @@ def test_private_run_ends_with_its_epsilon() -> None:
     three_rounds(progress)
     progress.finished(structs.replace(SUMMARY, epsilon=4.37712))
     assert "privacy spent: epsilon 4.3771" in out.getvalue().splitlines()
+
+
+def test_rounds_that_only_some_roles_report_are_not_delayed() -> None:
+    progress = PlainProgress(out := io.StringIO())
+    progress.started(structs.replace(PLAN, role_counts={"worker": 4}))
+    for round in (1, 2, 3):
+        progress.record(metric("node1/worker", float(round), round=round, accuracy=0.5))
+    assert out.getvalue().splitlines()[3:] == ["round 3/3  accuracy 0.5000     3.0 s  (from 1 role)"]

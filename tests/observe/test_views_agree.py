@@ -101,7 +101,7 @@ def test_piped_progress_prints_each_tested_round_once_with_the_mean_of_all(build
     for metric in history.metrics:
         if "accuracy" in metric.values:
             logged.setdefault(metric.values["round"], []).append(metric.values["accuracy"])
-    lines = [line for line in out.getvalue().splitlines() if line.startswith("round") and " of 4 " not in line]
+    lines = [line for line in out.getvalue().splitlines() if line.startswith("round") and "(from " not in line]
     found = [(int(match[1]), match[2]) for line in lines if (match := re.match(r"round (\d)/\d  accuracy (\S+)", line))]
     assert found == [(round, f"{fmean(values):.4f}") for round, values in sorted(logged.items())]
     assert len(lines) - len(found) == (3 if builder is fedavg else 0)  # its training losses before the first test

@@ -87,7 +87,10 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
 
 
 def _find_origin(app: App, parameters: Options) -> App | None:
-    """Return the application with its overridden parameters, unless they would then count as the user's own."""
+    """Return the application with its overridden parameters, or None if that expands differently.
+
+    That is so if the user's own text mentions an overridden parameter of a builder, as in `tag="lr-${lr}"`.
+    """
     origin = with_fields(app, parameters=parameters)
     before, after = (separate_own_parameters(tree_of(each)).get("roles") for each in (app, origin))
     return origin if before == after else None

@@ -223,7 +223,7 @@ def is_saved_as(app: App, content: bytes) -> bool:
     return content == _render(app).encode() or content == dump(_with_public_paths(written(app))).encode()
 
 
-def list_live(content: bytes) -> list[str]:
+def list_live_kinds(content: bytes) -> list[str]:
     """Return the kinds of the objects for which a saved application has only a marker."""
     found = re.findall(rb"""\$live["']?: *["']?([^"'}\r\n]{1,100})""", content)
     return sorted({kind.decode(errors="replace") for kind in found})
@@ -298,7 +298,13 @@ def _written(value: Any, marker: Marker) -> Any:
         if is_packed(value):
             return value
         keys = [*map(_plain_key, value)]
-        if not {*map(type, keys)} <= {str, bool, int, float}:  # such as a tuple, which would come back as text
+        if not {*map(type, keys)} <= {
+            str,
+            bool,
+            int,
+            float,
+            type(None),
+        }:  # such as a tuple, which would come back as text
             return marker(value)
         return {key: _written(item, marker) for key, item in zip(keys, value.values(), strict=True)}
     if isinstance(value, list) and not _is_data(value):

@@ -8,6 +8,7 @@ import re
 import zlib
 from functools import partial
 from numbers import Real
+from pathlib import Path
 from typing import Any, Final, cast
 
 from rolecall.app import importing
@@ -73,6 +74,8 @@ class _SettingsPacker(ObjectPacker):
             return super().entry_of(value)
         if kind.__module__ == "numpy" and isinstance(value, Real):  # a Python number could round differently
             return ["called", f"numpy:{kind.__name__}", self._all([cast(Any, value).item()]), [], None, [], []]
+        if kind is type(Path()):
+            return ["called", "pathlib:Path", self._all([str(value)]), [], None, [], []]
         if kind is partial and all(map(_is_number_or_function, (value.func, *value.args, *value.keywords.values()))):
             return super().entry_of(value)  # such as a learning-rate schedule
         if kind.__module__.startswith("rolecall."):

@@ -37,8 +37,8 @@ __all__ = ("ConfirmingClient", "DynamicCoordinator", "DynamicRegularizer", "app"
 logger = logging.getLogger(__name__)
 _SUM = "feddyn.changes"
 _ALTERED = "feddyn: if %s= alters updates, the model converges to a wrong point. %s."
-_STALE = "feddyn: %s last counted in round %d. While it fails, its sum of changes biases the model."
-_MOST_CHANCES = 10
+_STALE = "feddyn: %s was last merged in round %d. While it fails, its sum of changes biases the model."
+_STALE_AFTER_SELECTIONS = 10
 
 
 class DynamicRegularizer(Objective):
@@ -125,7 +125,7 @@ class DynamicCoordinator(Coordinator):
         self.changes.clients = max(self.changes.clients, len({*self.trainers, *self.changes.last, *good, *failures}))
         chances = (len(good) + len(failures)) / max(1, self.changes.clients)  # of a client in a round
         for who in failures:
-            if (round - (last := self.changes.last.get(who, round))) * chances >= _MOST_CHANCES:
+            if (round - (last := self.changes.last.get(who, round))) * chances >= _STALE_AFTER_SELECTIONS:
                 warn_once(self, "stale", _STALE, who, last)
         if not isinstance(getattr(self, "upload_codec", None), ErrorFeedback | Lossless | Uncompressed | None):
             warn_once(self, "upload", _ALTERED, "upload", "Wrap a lossy codec in error feedback: ef(...)")

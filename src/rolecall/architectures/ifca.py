@@ -18,7 +18,7 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.host import merging, warn_once
-from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalTrainer
+from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalState, PersonalTrainer
 from rolecall.architectures.base.training.testers import PeriodicTests
 from rolecall.architectures.fedavg import FEDAVG, assemble_variant
 from rolecall.core.tensors import Tensors
@@ -35,21 +35,29 @@ class Clusters(msgspec.Struct):
     of: dict[rc.RoleId, int] = {}
 
 
+class ClusterChoice(PersonalState):
+    """The model that a client has chosen, and in which round."""
+
+    chosen_in: int = 0
+
+
 class ClusterTrainer(PersonalTrainer):
     """Trains its cluster's model. The update is that change added to `params`, as codecs and transforms expect."""
 
+    own = rc.State(ClusterChoice)
+
     @rc.task
-    async def choose(self, models: list[Tensors], preferred: int) -> int:
+    async def choose(self, models: list[Tensors], preferred: int, round: int) -> int:
         """Keep the model with the lowest loss, and return its index; ties go to `preferred` or the next."""
         arguments = self.model, self.data, models, self.training.memory, preferred
         if (index := await self.compute(choose_cluster, *arguments, cost=len(models) * len(self.data) / 3)) is None:
             problem = "no cluster's model has a loss. It is missing or NaN; check the data."
             raise rc.errors.CallerError(f"{self.id}: {problem}")
-        self.own.params = models[index]
+        self.own = ClusterChoice(models[index], chosen_in=round)
         return index
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
-        if (start := self.own.params) is None:
+        if (start := self.own.params) is None or self.own.chosen_in != self.round:
             raise rc.errors.CallerError(f"{self.id}: it has restarted since it chose its cluster.")
         update = await super().fitted(start, step, seed)
         return msgspec.structs.replace(update, params=await merging(self, params, _move, update.params, start, params))
@@ -120,7 +128,7 @@ class ClusterCoordinator(PersonalCoordinator):
 
     async def _offer(self, clients: rc.Group[ClusterTrainer], round: int) -> rc.Replies[int]:
         models, turns = self.clustering.models, {who: turn for turn, who in enumerate(clients)}
-        call = clients.call_each(lambda who: ClusterTrainer.choose.bind(models, turns[who]))
+        call = clients.call_each(lambda who: ClusterTrainer.choose.bind(models, turns[who], round))
         return await self.answers(call, round)
 
     async def _prepare_testers(self, round: int) -> Collection[rc.RoleId]:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from rolecall.app.files import is_saved_as, list_live
+from rolecall.app.files import is_saved_as, list_live_kinds
 from rolecall.app.population import compact
 from rolecall.app.spec import App
 from rolecall.cli.options import notify
@@ -64,7 +64,7 @@ class LastRun:
         if summary.status != "ok":
             return None
         if is_saved_as(compact(app), before):
-            if live := list_live(before):
+            if live := list_live_kinds(before):
                 notify(f"resume last: app.yaml cannot hold these parts, so they are not compared: {', '.join(live)}")
             return summary
         problem = f"{self.directory} has finished, and the application differs from the app.yaml there"

@@ -61,6 +61,7 @@ class PlainProgress:
         self._reports = Counter[float]()
         self._partly_shown: set[float] = set()
         self._shown: float | None = None
+        self._shown_reports = 0
         self._shown_at_s = float("-inf")
         self._latest_s = 0.0
         self._dead_letters = 0
@@ -104,10 +105,13 @@ class PlainProgress:
                 del self._reports[self._current]
             self._current = x
         self._reports[x] += 1
+        if x == self._shown:
+            self._shown_reports = min(self._reports[x], self._count_reporters())
         self._latest_s = time_s
         # In the first round, other metrics may come before the main one.
         known = self._shown is not None or self.series.primary == (self.series.named or "accuracy")
-        if known and self._reports[x] >= self._count_reporters():
+        # Not all roles may log it, so as many as in the last line are enough.
+        if known and self._reports[x] >= (self._shown_reports if self._shown is not None else self._count_reporters()):
             self._flush()
 
     def _count_reporters(self) -> int:
@@ -196,12 +200,16 @@ class PlainProgress:
         if x is None or (clock != "round" and self._latest_s - self._shown_at_s < 1):
             return
         is_partial = self._is_partial(x)
-        if is_partial if x in self._partly_shown else x == self._shown:
+        if x in self._partly_shown:
+            if is_partial:
+                return
+        elif x == self._shown:
             return
+        self._shown_reports = min(self._reports[x], self._count_reporters())
         (self._partly_shown.add if is_partial else self._partly_shown.discard)(x)
         self._shown, self._shown_at_s = x, self._latest_s
         took = "" if clock == "time_s" else f"  {self._latest_s:6.1f} s"
-        part = f"  ({self._reports[x]} of {self._count_reporters()} roles)" if is_partial else ""
+        part = f"  (from {_count(self._reports[x], 'role')})" if is_partial else ""
         self.log(f"{self._position(x)}  {self.values_at(x)}{took}{part}")
 
     def _position(self, x: float) -> str:

@@ -37,7 +37,7 @@ def test_stop_during_the_coordinators_restart_keeps_the_last_consistent_checkpoi
     resumed = rc.run_sync(app, resume=tmp_path)
     assert resumed.resumed_round == 3 and resumed.final == rc.run_sync(app).final
     assert [round for round, _ in resumed.curve("loss")] == [*range(1, 9)]
-    assert "server/coordinator is being restarted" in caplog.text
+    assert "server/coordinator has failed, and has not been restored" in caplog.text
 
 
 @pytest.mark.parametrize(("round", "options"), [(21, {}), (30, {"deadline_s": 5, "upload": "fp16"})])

@@ -43,12 +43,13 @@ def test_ifca_returns_the_model_of_a_cluster_that_has_trained():
     assert rc.run_sync(app, engine="sim").final.flat == pytest.approx([-1] * 3, abs=1e-3)
 
 
-def test_ifca_excludes_a_client_that_has_restarted_since_it_chose():
+@pytest.mark.parametrize("policy", ["resign", "rerun"])
+def test_ifca_excludes_a_client_that_has_restarted_since_it_chose(policy):
     sites, devices = make_sites([1, -1, 1, -1, 1]), [1, 1, 1, 1, 0.01]
     app = ifca.app(make_model(), sites, rounds=4, epochs=20, lr=0.1, devices=devices, test_every=4, seed=1)
 
     async def main():
-        async with rc.simulation(app) as sim:
+        async with rc.simulation(rc.with_policy(app, policy, backoff_s=0.1)) as sim:
             await sim.until(lambda: has_finished(sim, 3), within_s=1000)
             sim.at(sim.time_s + 0.5).crash("client2", how="reset", for_s=0.5)  # while the slow client chooses
             return await sim.finished()
@@ -70,8 +71,8 @@ def test_scaffold_reaches_the_optimum_with_a_client_that_mostly_fails():
 def test_feddyn_warns_of_the_sum_of_a_client_that_keeps_failing(period, is_warned, caplog):
     sites, objective = make_sites([1, 5, 2]), Failing(clients=("client2",), first=3, period=period)
     rc.run_sync(feddyn.app(make_model(), sites, rounds=14, objective=objective, test=sites[0], seed=1), engine="sim")
-    assert ("client2/trainer last counted in round 2" in caplog.text) == is_warned
-    assert caplog.text.count("last counted") == is_warned
+    assert ("client2/trainer was last merged in round 2" in caplog.text) == is_warned
+    assert caplog.text.count("last merged") == is_warned
 
 
 @pytest.mark.parametrize(("builder", "options"), [(local_only, {}), (fedavg, {"local": "1.*"})])
