@@ -47,13 +47,20 @@ class ClusterTrainer(PersonalTrainer):
     own = rc.State(ClusterChoice)
 
     @rc.task
-    async def choose(self, models: list[Tensors], preferred: int, round: int) -> int:
+    async def choose_in_round(self, round: int, models: list[Tensors], preferred: int) -> int:
+        """Choose, and note the round: a restart may bring back an earlier choice."""
+        index = await self.choose(models, preferred)
+        self.own.chosen_in = round
+        return index
+
+    @rc.task
+    async def choose(self, models: list[Tensors], preferred: int) -> int:
         """Keep the model with the lowest loss, and return its index; ties go to `preferred` or the next."""
         arguments = self.model, self.data, models, self.training.memory, preferred
         if (index := await self.compute(choose_cluster, *arguments, cost=len(models) * len(self.data) / 3)) is None:
             problem = "no cluster's model has a loss. It is missing or NaN; check the data."
             raise rc.errors.CallerError(f"{self.id}: {problem}")
-        self.own = ClusterChoice(models[index], chosen_in=round)
+        self.own.params = models[index]
         return index
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
@@ -128,7 +135,7 @@ class ClusterCoordinator(PersonalCoordinator):
 
     async def _offer(self, clients: rc.Group[ClusterTrainer], round: int) -> rc.Replies[int]:
         models, turns = self.clustering.models, {who: turn for turn, who in enumerate(clients)}
-        call = clients.call_each(lambda who: ClusterTrainer.choose.bind(models, turns[who], round))
+        call = clients.call_each(lambda who: ClusterTrainer.choose_in_round.bind(round, models, turns[who]))
         return await self.answers(call, round)
 
     async def _prepare_testers(self, round: int) -> Collection[rc.RoleId]:

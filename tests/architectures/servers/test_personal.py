@@ -244,7 +244,7 @@ def test_a_comparison_lets_clients_that_were_not_selected_choose_their_cluster(m
 
 class ByRegion(ifca.ClusterTrainer):
     @rc.task
-    async def choose(self, models: list[rc.Tensors], preferred: int, round: int) -> int:
+    async def choose(self, models: list[rc.Tensors], preferred: int) -> int:
         index = int(self.id.home == "client4")
         self.own.params = models[index]
         return index
