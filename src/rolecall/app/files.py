@@ -40,6 +40,7 @@ from rolecall.core.files import write_whole
 logger = logging.getLogger(__name__)
 
 INCLUDES_LIMIT = 10  # how deep one file may include another
+_KEY_TYPES = frozenset({str, bool, int, float, type(None)})
 
 Marker = Callable[[Any], dict[str, Any]]
 
@@ -298,13 +299,7 @@ def _written(value: Any, marker: Marker) -> Any:
         if is_packed(value):
             return value
         keys = [*map(_plain_key, value)]
-        if not {*map(type, keys)} <= {
-            str,
-            bool,
-            int,
-            float,
-            type(None),
-        }:  # such as a tuple, which would come back as text
+        if not {*map(type, keys)} <= _KEY_TYPES:  # such as a tuple, which would come back as text
             return marker(value)
         return {key: _written(item, marker) for key, item in zip(keys, value.values(), strict=True)}
     if isinstance(value, list) and not _is_data(value):

@@ -64,7 +64,7 @@ class ClusterTrainer(PersonalTrainer):
         return index
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
-        if (start := self.own.params) is None or self.own.chosen_in != self.round:
+        if (start := self.own.params) is None or self.own.chosen_in not in (0, self.round):
             raise rc.errors.CallerError(f"{self.id}: it has restarted since it chose its cluster.")
         update = await super().fitted(start, step, seed)
         return msgspec.structs.replace(update, params=await merging(self, params, _move, update.params, start, params))

@@ -22,7 +22,6 @@ class StoppingState(msgspec.Struct, frozen=True):
 
     `best` is the best score so far, of `metric` in `best_round`; higher is better. `waited` counts the tests since.
     `criterion` is that of the `EarlyStopping` that has counted, and `version` identifies the last tested model.
-    `test_samples` is the size of the test data, if known.
     """
 
     round: int
@@ -32,7 +31,6 @@ class StoppingState(msgspec.Struct, frozen=True):
     waited: int = 0
     criterion: str = ""
     version: int | None = None
-    test_samples: int | None = None
 
 
 @dataclass(frozen=True)

@@ -156,6 +156,11 @@ def is_restarted(role: rc.Role) -> bool:
     return _get_host(role).hosting.on_failure in RESTARTING
 
 
+def is_outdated_test(role: rc.Role, round: int) -> bool:
+    """Return whether a round was tested before a resume that has changed the test data."""
+    return bool(round <= _get_host(role).node.options.outdated_round)
+
+
 def get_work_ahead_check(role: rc.Role) -> Callable[[], bool]:
     """Return a function that says whether the routine may pass its next safe point with work of a round unfinished.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sized
+from collections.abc import Mapping
 from typing import Final
 
 import anyio
@@ -11,12 +11,13 @@ import msgspec
 from msgspec import structs
 
 import rolecall as rc
+from rolecall.architectures.base.host import is_outdated_test
 from rolecall.architectures.base.peers.replicas import PeerState, Replica
 from rolecall.architectures.base.rounds.coordinators import FederationState, RoundCoordinator
 from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.architectures.base.training.testers import PeriodicTests
 from rolecall.core.records import Loggable
-from rolecall.core.scores import average_metric, uses_test_data
+from rolecall.core.scores import average_metric
 from rolecall.core.tensors import Tensors
 from rolecall.learn import EarlyStopping
 from rolecall.learn.metrics import as_number
@@ -43,20 +44,9 @@ class _Stopper(rc.Extension, Tolerant):
     async def setup(self) -> None:
         """Continue from a checkpoint: a run that has stopped stays stopped, unless its patience was raised."""
         stopping = self._role_state.stopping
-        if stopping is not None and not self._is_comparable(stopping):
-            self._role_state.stopping = None
+        if stopping and (stopping.criterion != self.early_stopping.criterion or is_outdated_test(self, stopping.round)):
+            self._role_state.stopping = None  # the count is of another metric, or of other test data
         self._apply(self._role_state.stopping)
-
-    def _is_comparable(self, stopping: StoppingState) -> bool:
-        """Return whether a count is of the present metric and test data."""
-        is_same_test = stopping.test_samples in (None, self._count_test_samples())
-        return stopping.criterion == self.early_stopping.criterion and (
-            is_same_test or not uses_test_data(stopping.criterion)
-        )
-
-    def _count_test_samples(self) -> int:
-        data = getattr(self, "test_data", None)
-        return len(data) if isinstance(data, Sized) else 0
 
     def log(self, **values: Loggable) -> None:
         super().log(**values)
@@ -94,7 +84,6 @@ class _Stopper(rc.Extension, Tolerant):
         A test that `is_extra` is only due since its round is the last. It must not count if the run is extended.
         """
         after, version = self.early_stopping.update(before, round, values), self._count_model_updates(round)
-        after = structs.replace(after, test_samples=self._count_test_samples())
         if is_extra:
             return structs.replace(before, round=round) if before else structs.replace(after, best=-math.inf)
         waited = min(after.waited, before.waited) if before is not None and before.version == version else after.waited

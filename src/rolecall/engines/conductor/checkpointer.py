@@ -81,7 +81,7 @@ class Checkpointer:
         """Those of them that were past the last checkpoint, and may be past the next too."""
         self.returned: set[RoleId] = set()
         """Those whose main routines have returned."""
-        self.newer: dict[RoleId, TypedValue] = {}
+        self.restart_snapshots: dict[RoleId, TypedValue] = {}
         """Snapshots for restarts that are newer than the last checkpoint; the next has them if their roles are lost."""
         self._asynchronous = run.asynchronous_roles
         self._saved_rounds: dict[RoleId, int] = {}
@@ -108,6 +108,13 @@ class Checkpointer:
         self._criterion: str | None = None if self._rule is None else self._rule.criterion
         if self._metric is not None:
             self._criterion = f"main {self._metric}"
+        self._is_ranked_anew = checkpoints.has_outdated_scores(self._criterion)
+        if self._is_ranked_anew:
+            logger.warning("resume: earlier scores are of other test data, so only later rounds can be the best")
+            run.best = None
+            checkpoints.forget_best()
+        if self._round and (rule := self._rule or find_stopping_rule(run.deployed)) is not None:
+            run.outdated_round = self._round if checkpoints.has_outdated_scores(rule.criterion) else 0
         run.observers.append(self._observe)
         run.on_routine_ended = self._tell
 
@@ -143,7 +150,7 @@ class Checkpointer:
             wholes, _ = await self._call(Agent.whole_model, holder, nodes=[holder.home])
             if (whole := wholes.get(holder.home)) is not None:
                 await anyio.to_thread.run_sync(require_same_frozen, checkpoints.frozen, whole, holder)
-        if resumed.criterion != self._criterion:
+        if resumed.criterion != self._criterion and not self._is_ranked_anew:
             await anyio.to_thread.run_sync(self._rescore, holder, None if self._is_asynchronous else states[holder])
 
     async def _collect_legends(self) -> dict[RoleId, Legend]:
@@ -432,13 +439,13 @@ class Checkpointer:
             self._round = max((counters[role] for role in self._asynchronous & counters.keys()), default=self._round)
         holder = self._find_holder(states, kept)
         model, best_model = await self._models(holder, states[holder]) if holder in states else (None, None)
-        self.newer = {role: saved for role, saved in self.newer.items() if role not in roles}
+        self.restart_snapshots = {role: saved for role, saved in self.restart_snapshots.items() if role not in roles}
         app = self._run.app
         checkpoint = Checkpoint(
             application=app.name,
             seed=app.seed or 0,
             round=self._round,
-            roles=self.newer | roles,
+            roles=self.restart_snapshots | roles,
             best_model=self._run.best,
             legends=self._legends,
             criterion=self._criterion,

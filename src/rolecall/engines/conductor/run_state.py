@@ -118,6 +118,7 @@ class RunState:
         self.sent_bytes: list[int] = []
         """For each metric, the bytes that all roles had sent by then; only the simulator knows them."""
         self.may_work_ahead = False
+        self.outdated_round = 0
         """See `NodeOptions`."""
         self.cache = RunCache()
         """What the nodes in this process share."""
@@ -227,6 +228,7 @@ class RunState:
             run_name="" if self.checkpoints is None else self.checkpoints.directory.name,
             is_asynchronous=self.is_asynchronous,
             may_work_ahead=self.may_work_ahead and not self.policies.any_restarts,
+            outdated_round=self.outdated_round,
             snapshot_every=self.app.recovery.snapshot_every if self.policies.any_restarts else None,
             trace="off" if self.cache.trace is None else self.cache.trace.level,
         )

@@ -125,7 +125,9 @@ class SnapshotKeeper:
             own |= _result_of(task)
         self._saved |= own
         if self._checkpointer is not None and is_start_call:
-            self._checkpointer.newer |= {each: saved for each, saved in own.items() if saved and self._is_driven(each)}
+            self._checkpointer.restart_snapshots |= {
+                each: saved for each, saved in own.items() if saved and self._is_driven(each)
+            }
         self._behind.update(each for other in driven for each in self._places.roles.get(other, ()))
         self._behind.difference_update(own)
         self._covered.update(own)

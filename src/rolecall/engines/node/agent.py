@@ -270,6 +270,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
             seed=deployed.app.seed or 0,
             verify_messages=request.verify_messages,
             may_work_ahead=request.may_work_ahead,
+            outdated_round=request.outdated_round,
             compute_threads=limits.compute_threads,
             mailbox=limits.mailbox_messages,
             mailbox_bytes=limits.mailbox_bytes,

@@ -63,6 +63,8 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     hold_at: int | None = None
     snapshot_every: int | None = None
     may_work_ahead: bool = False
+    outdated_round: int = 0
+    """Up to this round, the scores that early stopping has counted are of other test data."""
     trace: TraceLevel = "off"
     is_late: bool = False
     """Whether the node joins while others work; none of its roles is dormant then, so that errors fail the join."""

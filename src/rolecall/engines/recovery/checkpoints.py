@@ -123,6 +123,21 @@ class Checkpoints:
         file = None if self._source is None else self._source.with_name(_MODEL["last"])
         return file if file is not None and file.exists() else None
 
+    def has_outdated_scores(self, criterion: str | None) -> bool:
+        """Return whether earlier scores by a criterion, such as "min loss", are of other test data."""
+        before = None if self.resumed is None else self.resumed.parameters.get(_TEST_DATA)
+        sizes = before, self._parameters[_TEST_DATA]
+        if before in (None, sizes[1]) or not uses_test_data(criterion):
+            return False
+        if "missing" in sizes:  # the default metric then has another name too
+            return True
+        is_personal = not criterion and any("personal_loss" in metric.values for metric in self.earlier_metrics)
+        return "given" not in sizes and not is_personal
+
+    def forget_best(self) -> None:
+        """Let the next checkpoint with a score replace the best one."""
+        self._best = None
+
     def rescore(self, scores: Mapping[int, float]) -> None:
         """Rank the best and the resumed checkpoint by new scores of their rounds."""
         assert self._source is not None and self.resumed is not None
@@ -337,9 +352,6 @@ def checkpoints_for(
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
     _warn_of_other_parameters(resumed.parameters, parameters)
-    if resumed.parameters.get(_TEST_DATA) not in (None, parameters[_TEST_DATA]) and uses_test_data(resumed.criterion):
-        logger.warning("resume: earlier scores are of other test data, so the best round is chosen from now on")
-        resumed = msgspec.structs.replace(resumed, best=None, best_model=None)
     return Checkpoints(place, every, resumed, file, data, parameters)
 
 
@@ -516,7 +528,8 @@ def _describe_test(deployed: Deployment) -> str:
     source = next((each.elements["test_data"] for each in deployed.samples() if "test_data" in each.elements), None)
     if source is None:
         return "missing"
-    size = re.search(r"^\w+ of (\d+)$", _in_short(source.options.get("dataset")))
+    first = source.options.get("dataset", next(iter(source.options.get("datasets", ())), None))
+    size = re.search(r"^\w+ of (\d+)$", _in_short(first))
     return "given" if size is None else f"{size[1]} samples"
 
 

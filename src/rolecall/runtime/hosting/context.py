@@ -84,6 +84,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     mailbox_bytes: int | None = None
     files: str | None = None
     may_work_ahead: bool = False
+    outdated_round: int = 0
     wire: WireLimits = DEFAULT_LIMITS
     relationships: Mapping[str, Target] = MappingProxyType({})
     role_relationships: Mapping[str, Mapping[str, Target]] = MappingProxyType({})

@@ -109,7 +109,7 @@ class ResolvedRole(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_passive(self) -> bool:
-        """Whether the role does nothing until it is called."""
+        """Whether the role sets `activate_on_call`, and has no code that runs without a call."""
         return _is_passive(self.role_class)
 
     @property

@@ -52,7 +52,7 @@ class PersonalTrainer(Trainer):
     async def keep(self, params: Tensors, memory: Tensors | None = None) -> None:
         """Store the client's own model, unless training has diverged, which would spoil all later rounds."""
         if await merging(self, params, lambda: params.isfinite() and (not memory or memory.isfinite())):
-            self.own = PersonalState(params, memory or None)
+            self.own = msgspec.structs.replace(self.own, params=params, own_memory=memory or None)
         else:
             self.logger.warning("round %d: its own model has NaN or infinite values and is discarded", self.round)
 
