@@ -58,6 +58,7 @@ class _SettingsPacker(ObjectPacker):
     """
 
     _count = 0
+    _keys: frozenset[int] = frozenset()
 
     def reference(self, value: Any, *, inline: bool = True) -> Any:
         self._count += 1
@@ -70,11 +71,13 @@ class _SettingsPacker(ObjectPacker):
 
     def entry_of(self, value: Any) -> list[Any]:
         kind = type(value)
+        if kind is dict:  # an option may have paths as keys
+            self._keys |= {*map(id, value)}
         if kind in (list, tuple, dict) or inspect.isclass(value) or inspect.isfunction(value):
             return super().entry_of(value)
         if kind.__module__ == "numpy" and isinstance(value, Real):  # a Python number could round differently
             return ["called", f"numpy:{kind.__name__}", self._all([cast(Any, value).item()]), [], None, [], []]
-        if kind is type(Path()):
+        if kind is type(Path()) and id(value) in self._keys:
             return ["called", "pathlib:Path", self._all([str(value)]), [], None, [], []]
         if kind is partial and all(map(_is_number_or_function, (value.func, *value.args, *value.keywords.values()))):
             return super().entry_of(value)  # such as a learning-rate schedule
