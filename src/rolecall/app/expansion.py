@@ -92,6 +92,8 @@ def _find_origin(app: App, parameters: Options) -> App | None:
     That is so if the user's own text mentions an overridden parameter of a builder, as in `tag="lr-${lr}"`.
     """
     origin = with_fields(app, parameters=parameters)
+    if parameters == app.parameters:
+        return origin
     before, after = (separate_own_parameters(tree_of(each)).get("roles") for each in (app, origin))
     return origin if before == after else None
 

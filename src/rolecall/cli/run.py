@@ -534,9 +534,9 @@ def replay(
         differences = before.differences(_RunFiles(made[0]))
         for difference in differences:
             shared.notify(f"replay: {difference}")
-        if differences and before.summary.get("epsilon") is not None:
-            shared.notify("replay: a private run repeats its noise only if it has a noise_seed")
         if differences:
+            if before.summary.get("epsilon") is not None:
+                shared.notify("replay: a private run repeats its noise only if it has a noise_seed")
             raise typer.Exit(1) from None
         shared.notify(f"replay: as in {run}: {before.summary_line()}")
         if before.summary["status"] == "ok":

@@ -439,7 +439,9 @@ class Checkpointer:
             self._round = max((counters[role] for role in self._asynchronous & counters.keys()), default=self._round)
         holder = self._find_holder(states, kept)
         model, best_model = await self._models(holder, states[holder]) if holder in states else (None, None)
-        self.restart_snapshots = {role: saved for role, saved in self.restart_snapshots.items() if role not in roles}
+        self.restart_snapshots = {
+            role: saved for role, saved in self.restart_snapshots.items() if role not in roles and self._is_driven(role)
+        }
         app = self._run.app
         checkpoint = Checkpoint(
             application=app.name,
@@ -453,6 +455,9 @@ class Checkpointer:
         )
         held = HeldModel.of(states[holder]) if holder in states else None
         return _Taken(checkpoint, metrics, model, best_model, holder, counters, held)
+
+    def _is_driven(self, role: RoleId) -> bool:
+        return role in self._run.roles and role not in started_roles(self._run) and not self._run.has_main(role)
 
     def _check_peers(self, peers: set[RoleId], present: Collection[RoleId], counters: dict[RoleId, int]) -> None:
         """Raise `RolecallError` unless the peers that are behind can catch up with one that has trained this round."""

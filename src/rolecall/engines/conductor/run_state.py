@@ -118,8 +118,9 @@ class RunState:
         self.sent_bytes: list[int] = []
         """For each metric, the bytes that all roles had sent by then; only the simulator knows them."""
         self.may_work_ahead = False
-        self.outdated_round = 0
         """See `NodeOptions`."""
+        self.outdated_round = 0
+        """See `DeployRequest`."""
         self.cache = RunCache()
         """What the nodes in this process share."""
         self.process_of: dict[str, object] = {}

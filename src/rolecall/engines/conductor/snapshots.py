@@ -125,9 +125,7 @@ class SnapshotKeeper:
             own |= _result_of(task)
         self._saved |= own
         if self._checkpointer is not None and is_start_call:
-            self._checkpointer.restart_snapshots |= {
-                each: saved for each, saved in own.items() if saved and self._is_driven(each)
-            }
+            self._checkpointer.restart_snapshots |= {each: saved for each, saved in own.items() if saved}
         self._behind.update(each for other in driven for each in self._places.roles.get(other, ()))
         self._behind.difference_update(own)
         self._covered.update(own)
@@ -135,9 +133,6 @@ class SnapshotKeeper:
         self._rounds[routine] = before + rounds
         self._run.repeats.commit(own)
         return True
-
-    def _is_driven(self, role: RoleId) -> bool:
-        return role not in self._started and role in self._run.roles and not self._run.has_main(role)
 
     @cached_property
     def _model_role(self) -> RoleId | None:
