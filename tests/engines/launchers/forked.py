@@ -52,5 +52,6 @@ def tell(config: bytes) -> int:
     """Say what kind of process this is."""
     descriptors = len(os.listdir("/proc/self/fd"))
     facts = [os.getsid(0) == os.getpid(), len(sys.argv), "json.tool" in sys.modules, descriptors]
-    print(*facts, random.random(), np.random.random())  # noqa: T201
+    facts += [random.random(), np.random.random()]
+    sys.stdout.write(" ".join(map(str, facts)) + "\n")  # one write, since several processes print at once
     return 0

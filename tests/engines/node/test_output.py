@@ -6,10 +6,11 @@ import sys
 import threading
 from pathlib import Path
 
+import anyio
 import pytest
 
 from rolecall.core.records import LogLine
-from rolecall.engines.node.output import captured
+from rolecall.engines.node.output import Output, captured
 
 
 @pytest.fixture
@@ -101,3 +102,22 @@ def test_what_a_handler_made_meanwhile_prints_is_told_once(lines: list[LogLine])
         finally:
             library.removeHandler(handler)
     assert [line.text for line in lines] == ["printed", "only logged"]
+
+
+@pytest.mark.parametrize(
+    ("pieces", "expected"),
+    [
+        ([b"loading", b" ...", b" done\n"], "a: loading ... done\n"),
+        ([b"no newline"], "a: no newline\n"),
+        ([b"\ra\x1fhello", b"\ra\x1f", b"\ra\x1fhello\n"], "a: hello\n"),  # `print` in a worker
+        ([b"\r100 left", b"\r9 left", b"\n"], "a: 100 left\ra: 9 left  \n"),
+    ],
+)
+async def test_a_line_that_a_worker_writes_slowly_is_not_repeated(capsys, monkeypatch, pieces, expected):
+    monkeypatch.setattr("rolecall.engines.node.output._UNFINISHED_S", 0)
+    reader = Output("a", ["a"]).reader("stdout")
+    for piece in pieces:
+        reader.data_received(piece)
+        await anyio.sleep(0.001)  # ends after the timer that shows an unfinished line
+    reader.connection_lost(None)
+    assert capsys.readouterr().out == expected

@@ -260,17 +260,20 @@ class Output:
                 self.last_words, self._crashed = deque(), True
             if text.strip() and not (self._crashed and len(self.last_words) == _LAST_WORDS):
                 self.last_words.append(text)
-        before = _unfinished.pop(stream, 0)
-        shown = f"{node}: {text}"
+        if not text and not whole:
+            return
+        before = _unfinished.pop(stream, "")
+        shown = f"{node}: {text}".ljust(len(before))
         if not whole:
-            _unfinished[stream] = len(shown)
-        written = ("\r" if before else "") + shown.ljust(before) + ("\n" if whole else "")
+            _unfinished[stream] = shown
+        # A line that only grew is continued: in a file, a carriage return would not erase its beginning.
+        written = (shown[len(before) :] if shown.startswith(before) else f"\r{shown}") + ("\n" if whole else "")
         with contextlib.suppress(OSError, ValueError):  # nobody reads any more, which must not end the node
             context_of(node).run(_write, stream, written)
 
 
-_unfinished: Final[dict[str, int]] = {}
-"""How long the line is that stands unfinished on a standard stream, whichever node began it."""
+_unfinished: Final[dict[str, str]] = {}
+"""The line that stands unfinished on a standard stream, whichever node began it."""
 
 
 def _write(stream: str, text: str) -> None:
@@ -296,6 +299,9 @@ class _Pipe(asyncio.Protocol):
         *lines, self._rest = (self._rest + data).split(b"\n")
         for line in lines:
             self._output.write(self._stream, line)
+        if lines and self._waiting is not None:  # the line that it waited for has ended
+            self._waiting.cancel()
+            self._waiting = None
         if len(self._rest) > LINE_CHARACTERS:
             self._rest = self._rest[self._rest.rstrip(b"\r").rfind(b"\r") + 1 :]  # what is before was written over
         if len(self._rest) > LINE_CHARACTERS:
