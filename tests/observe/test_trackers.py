@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import re
@@ -53,6 +54,30 @@ def test_mlflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (run.info.status, run.data.params) == ("FINISHED", {"lr": "0.5", "seed": "7"})
     assert [(metric.step, metric.value) for metric in client.get_metric_history(run.info.run_id, KEY)] == VALUES
     assert run.data.metrics["n/learner/top_1"] == 2, "MLflow refuses an @"
+
+
+class Endless(rc.Role):
+    async def main(self):
+        self.log(round=1, accuracy=0.25)
+        await anyio.sleep_forever()
+
+
+class Broken(rc.Role):
+    async def main(self):
+        raise ValueError("broken")
+
+
+@pytest.mark.parametrize(("role", "status"), [(Endless, "KILLED"), (Broken, "FAILED")])
+def test_mlflow_shows_how_a_run_ended(tmp_path, monkeypatch, role, status):
+    mlflow = pytest.importorskip("mlflow")
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    app = rc.App(name="ended", nodes={"n": rc.NodeSpec()}, roles={"n": {"learner": rc.RoleSpec(role)}})
+    stop = threading.Event()
+    with contextlib.suppress(rc.errors.ApplicationFailed):
+        rc.run_sync(app, mlflow=str(tmp_path), stop=stop, observers=[lambda _: stop.set()] * (role is Endless))
+    client = mlflow.MlflowClient(str(tmp_path))
+    [run] = client.search_runs([client.get_experiment_by_name("ended").experiment_id])
+    assert run.info.status == status
 
 
 class Missed(logging.Handler):

@@ -12,6 +12,7 @@ import msgspec
 
 from rolecall.app.spec import App
 from rolecall.core.imports import require_package
+from rolecall.observe.events import Status
 
 _SERVER_PATIENCE_S: Final = 15.0
 """How long a run waits for an MLflow server; its library alone would retry for a quarter of an hour."""
@@ -47,7 +48,7 @@ class Tracker(Protocol):
     def log(self, values: TrackedValues) -> None:
         """Log metrics of one role in one round."""
 
-    def close(self, ok: bool) -> None:
+    def close(self, status: Status) -> None:
         """End the run."""
 
 
@@ -80,7 +81,7 @@ class _TensorBoard:
             summary.value.add(tag=f"{name}/text_summary", tensor=self._make_tensor(text), metadata=self._text_metadata)
         self._writer.add_event(self._event(wall_time=values.wall_time_s, step=values.step, summary=summary))
 
-    def close(self, ok: bool) -> None:
+    def close(self, status: Status) -> None:
         self._writer.close()
 
 
@@ -166,8 +167,8 @@ class _MLflow:
             tags=[self._entities.RunTag(name, text[:_TEXT_CHARACTERS]) for name, text in texts.items()],
         )
 
-    def close(self, ok: bool) -> None:
-        self._client.set_terminated(self._run, "FINISHED" if ok else "FAILED")
+    def close(self, status: Status) -> None:
+        self._client.set_terminated(self._run, {"ok": "FINISHED", "failed": "FAILED"}.get(status, "KILLED"))
 
 
 class _WandB:
@@ -189,8 +190,8 @@ class _WandB:
     def log(self, values: TrackedValues) -> None:
         self._run.log({**values.numbers, **values.texts, "step": values.position})
 
-    def close(self, ok: bool) -> None:
-        self._run.finish(exit_code=0 if ok else 1)
+    def close(self, status: Status) -> None:
+        self._run.finish(exit_code=0 if status in ("ok", "stopped") else 1)
 
 
 TRACKERS: Final[Mapping[str, Callable[[str], Tracker]]] = {

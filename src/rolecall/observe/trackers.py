@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import anyio
 import anyio.to_thread
@@ -24,9 +24,16 @@ from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.privacy_account import is_epsilon_correction
 from rolecall.core.records import Metric, Observer, Record
 from rolecall.observe.curve import clock_of
+from rolecall.observe.events import Status
 from rolecall.observe.tracker_clients import TRACKERS, TrackedValues, Tracker
 
-T = TypeVar("T")
+
+class _Result(Protocol):
+    @property
+    def status(self) -> str: ...
+
+
+T = TypeVar("T", bound=_Result)
 logger = logging.getLogger(__name__)
 
 _METRICS_WAITING = 1_000_000
@@ -48,18 +55,21 @@ async def tracked(
         return await run([])
     name = f"{datetime.now():%Y%m%d-%H%M%S}-{app.name}-{secrets.token_hex(3)}"  # many may begin at once
     feeds: list[_Feed] = []
-    ok = False
+    status: Status = "aborted"
     try:
         for kind, place in wanted.items():
             feeds.append(_Feed(kind, place, await anyio.to_thread.run_sync(TRACKERS[kind], place)))
             await anyio.to_thread.run_sync(feeds[-1].begin, name, app)
         result = await run([*feeds])
-        ok = True
+        status = "stopped" if result.status == "stopped" and app.until != "stopped" else "ok"
         return result
+    except Exception:
+        status = "failed"
+        raise
     finally:
         with anyio.CancelScope(shield=True):
             for feed in feeds:
-                await anyio.to_thread.run_sync(feed.close, ok)
+                await anyio.to_thread.run_sync(feed.close, status)
 
 
 class _Feed:
@@ -79,7 +89,7 @@ class _Feed:
         self._is_failing = False
         self._is_abandoned = False
         self._dropped = 0
-        self._ok = False
+        self._status: Status = "aborted"
 
     def begin(self, name: str, app: App) -> None:
         """Create the run in the tracker; raise `ConfigError` if it refuses, and warn if it does not answer."""
@@ -100,9 +110,9 @@ class _Feed:
         else:
             self._dropped += 1
 
-    def close(self, ok: bool) -> None:
+    def close(self, status: Status) -> None:
         """Wait until the tracker has all metrics, as long as it makes progress; log what it misses."""
-        self._ok = ok
+        self._status = status
         self._waiting.put(None)
         if not self._wait_for(self._ended):
             self._is_abandoned = True
@@ -134,7 +144,7 @@ class _Feed:
             while not self._is_abandoned and (item := self._waiting.get()) is not None:
                 self._send(*item)
             self._busy_since_s = time.monotonic()
-            self._tracker.close(self._ok)
+            self._tracker.close(self._status)
         except Exception as error:  # the run is over, and its result counts more
             logger.error("%s did not receive all metrics: %s", self._label, summary_of(error))
         finally:
