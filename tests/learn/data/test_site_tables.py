@@ -235,3 +235,45 @@ def test_a_private_site_does_not_train_on_a_few_rows(monkeypatch):
     monkeypatch.setattr(site_policy, "_policy", SitePolicy(is_private=True))
     with pytest.raises(RolecallError, match="fewer than 10 usable rows"):
         rc.run_sync(build(declare(**FIXED)))
+
+
+@pytest.mark.parametrize("rows", [ROWS[0] + make_rows(5, 5), ROWS[0][::-1]], ids=["appended", "reversed"])
+def test_resume_warns_if_a_site_holds_out_other_rows(rows, caplog):
+    def run(rounds, **options):
+        caplog.clear()
+        rc.run_sync(build(test=None, rounds=rounds), checkpoints="saved", **options)
+        return [message for message in caplog.messages if "holds out other samples" in message]
+
+    assert run(2) == run(3, resume="last") == []
+    write_rows("client1.csv", rows)
+    [warning] = run(4, resume="last")
+    assert "client1/trainer" in warning
+    assert run(5, resume="last") == []
+
+
+def test_a_test_file_in_the_folder_of_a_site_is_reported(caplog):
+    Path("client1").mkdir()
+    write_rows("client1/train.csv", ROWS[0])
+    write_rows("client1/test.csv", make_rows(4))
+    rc.run_sync(build(declare(path="$node"), clients=1))
+    assert "client1/test.csv is read with the other files" in caplog.text
+
+
+def test_new_files_are_read_with_the_decimal_mark_of_the_training():
+    Path("client1.csv").write_text("age\toutcome\n" + "".join(f"{at % 9 + 1}.250\t{at % 2}\n" for at in range(40)))
+    table = declare(numeric={"age": (0, 1)}, categorical=(), columns=None, decimal=",")
+    rc.run_sync(fedavg.app(Softmax, table, clients=1, rounds=1), checkpoints="saved")
+    fitted = Preprocessing.load("saved")
+    assert fitted.transform("client1.csv")[0, 0] == fitted.read("client1.csv").x[0, 0] == 1250
+    assert fitted.transform("client1.csv", decimal=".")[0, 0] == fitted.transform([{"age": 1.25}])[0, 0] == 1.25
+
+
+def test_frames_and_both_file_formats_spell_dates_and_float32_alike():
+    pd = pytest.importorskip("pandas")
+    frame = pd.DataFrame({"wave": pd.to_datetime(["2024-01-01", None]), "dose": np.float32([0.1, 0.3])})
+    frame.to_csv("new.csv", index=False)
+    frame.to_parquet("new.parquet")
+    categories = {"wave": ["2024-01-01"], "dose": ["0.1", "0.3"]}
+    fitted = Preprocessing(label="y", numeric={}, categorical=categories, classes=["a", "b"])
+    for rows in "new.csv", "new.parquet", frame:
+        assert fitted.transform(rows).tolist() == [[1, 1, 0], [0, 0, 1]]

@@ -265,3 +265,11 @@ def test_files_of_a_folder_that_may_be_sites_are_not_skipped_silently(caplog):
         write(f"sites/{name}", CLEAN)
     assert len(read_tables("sites", "outcome")) == 1
     assert "skipped 'b.txt', 'c.xlsx'." in caplog.text
+
+
+def test_minus_is_a_class_beside_plus():
+    Path("signs.csv").write_text("x,approved\n1,+\n?,+\n3,-\n4,\n")
+    tables = read_tables("signs.csv", "approved", missing="drop")
+    assert (tables.classes, tables[0].y.tolist()) == (("+", "-"), [0, 1])
+    Path("words.csv").write_text("x,approved\n1,no\n2,yes\n3,-\n")
+    assert read_tables("words.csv", "approved", missing="drop").classes == ("no", "yes")

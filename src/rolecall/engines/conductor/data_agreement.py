@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from rolecall.core.data_layout import NEEDS_FITTED, DataLayout
+from rolecall.core.data_layout import HELD_OUT, NEEDS_FITTED, DataLayout
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.dropouts import Dropouts
@@ -16,6 +17,7 @@ from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState, not_deployed
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.targets import has_protection
+from rolecall.runtime.hosting.waits import list_some
 
 if TYPE_CHECKING:
     from rolecall.learn.data.preprocessing import Preprocessing
@@ -33,6 +35,7 @@ class DataAgreement:
         self.fitted: str | None = None
         self._known: dict[DataLayout, tuple[RoleId, DataLayout]] = {}
         self._tested: dict[RoleId, DataLayout] = {}
+        self._held_out: dict[RoleId, str] = {}
         self._folders: dict[str, tuple[dict[str, int], bool]] = {}
         self._warned: set[str] = set()
 
@@ -114,14 +117,33 @@ class DataAgreement:
 
     def compare(self, found: Mapping[str, Sequence[DataLayout]]) -> None:
         """Raise `ConfigError` if the data of these roles conflict with those seen so far; warn of other differences."""
+        held_out: dict[RoleId, str] = {}
         for role in map(RoleId, sorted(found)):
             for layout in found[role]:
                 if layout.unusual and not layout.element.endswith(".held_out"):
                     text = f"most values in the columns {list(layout.unusual)} do not fit the preprocessing"
                     self._warn(f"{role} ({layout.element}): {text}. Check their units, spelling and gaps.")
-                if layout.fingerprint is not None:
+                if layout.fingerprint is not None and layout.element == HELD_OUT:
+                    held_out[role] = layout.fingerprint
+                elif layout.fingerprint is not None:
                     self._tested[role] = layout
                 self._add(role, replace(layout, unusual=(), fingerprint=None))
+        if held_out and not self._is_protected:
+            self._compare_held_out(held_out)
+
+    @cached_property
+    def _is_protected(self) -> bool:
+        """Whether the checkpoints must have nothing that is computed from the samples of a single client."""
+        return any(has_protection(self._run.app, name) for name in ("secure", "privacy"))
+
+    def _compare_held_out(self, now: Mapping[RoleId, str]) -> None:
+        """Warn of roles that hold out other samples than before a resume, or than before they joined again."""
+        checkpoints = self._run.checkpoints
+        before = self._held_out if checkpoints is None else checkpoints.held_out
+        if changed := [role for role in now if before.get(role, now[role]) != now[role]]:
+            risk = "The model may have been trained on them, which inflates the test results"
+            self._warn(f"{list_some(changed)} holds out other samples than before, since its data changed. {risk}.")
+        before.update(now)
 
     def _add(self, role: RoleId, layout: DataLayout) -> None:
         if (key := replace(layout, element="")) in self._known:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Collection, Container, Coroutine, Iterable, Mapping
 from typing import Any, TypeVar, cast
 
@@ -14,6 +15,7 @@ import msgspec
 from rolecall.app.importing import ImportPolicy
 from rolecall.app.portable import portable
 from rolecall.app.resolution import Deployment
+from rolecall.app.spec import App
 from rolecall.app.structure import calls, device_of, first_nodes, network_of
 from rolecall.core.channels import service
 from rolecall.core.errors import NodeLost, RolecallError
@@ -32,6 +34,7 @@ from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.idle_nodes import IdleNodes
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
+from rolecall.runtime.hosting.waits import list_some
 from rolecall.runtime.messaging.directory import NATIVE, DormantNodes
 from rolecall.runtime.messaging.failures import of_a_task
 from rolecall.sim import idle
@@ -47,6 +50,17 @@ from rolecall.wire.link.limits import LinkLimits
 T = TypeVar("T")
 DEFAULT_NETWORK = "lan"
 """The line of a node for which the application names none."""
+
+logger = logging.getLogger(__name__)
+
+
+def _warn_of_unused_lines(app: App, network: NetworkModel) -> None:
+    """Warn of the settings that have no effect when a simulation is given a network model."""
+    if app.paths or any(node.network is not None for node in app.nodes.values()):
+        hint = "Remove them, and give the model `access=` for the nodes that have no attached line"
+        logger.warning("simulation: the network model replaces the application's networks and paths. %s.", hint)
+    if unknown := [repr(node) for node in network.attached if node not in app.nodes]:
+        logger.warning("simulation: the application has no node %s, so its line is unused.", list_some(unknown))
 
 
 class SimulatedAgent(LocalAgent):
@@ -157,6 +171,8 @@ class WorldEngine(LocalEngine):
     def _make_world(self) -> World:
         loop = virtual_loop()
         assert loop is not None
+        if self._network is not None:
+            _warn_of_unused_lines(self._app, self._network)
         network = self._network or network_of(self._app, DEFAULT_NETWORK)
         limits = LinkLimits().with_heartbeat_timeout(self._app.heartbeat_timeout_s)
         world = World(loop, network, transport=self._transport, log=self.log, limits=limits)

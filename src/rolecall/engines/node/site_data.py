@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rolecall.app.node_role import NodeRole
 from rolecall.core.channels import service
-from rolecall.core.data_layout import DataLayout
+from rolecall.core.data_layout import HELD_OUT, DataLayout
 from rolecall.core.disclosure import disclose
 from rolecall.core.errors import ConfigError, ElementError
 from rolecall.core.ids import RoleId
@@ -61,12 +61,18 @@ def describe_data(instance: RoleInstance) -> list[DataLayout]:
     for name in names:
         source = instance.hosting.elements.get(name)
         is_own = source is None or not is_packaged(source.make)
-        layouts = describe_element(name, held[name], held.get("model"), is_own=is_own)
-        if name == "test_data" and "data" not in names and not get_site_policy().is_private:
-            has_one = callable(getattr(type(held[name]), "fingerprint", None))
-            layouts[0] = replace(layouts[0], fingerprint=str(held[name].fingerprint()) if has_one else None)
-        found += layouts
-    return found
+        found += describe_element(name, held[name], held.get("model"), is_own=is_own)
+    if get_site_policy().is_private:
+        return found
+    tested = {"test_data": held.get("test_data")}
+    if "data" in names:
+        is_hidden = _is_partition(instance) or get_site_policy().requires_protection
+        tested = {} if is_hidden else {HELD_OUT: getattr(held["data"], "held_out", None)}
+    return [replace(each, fingerprint=_take_fingerprint(tested.get(each.element))) for each in found]
+
+
+def _take_fingerprint(data: Any) -> str | None:
+    return str(data.fingerprint()) if callable(getattr(type(data), "fingerprint", None)) else None
 
 
 def describe_new_data(instance: RoleInstance) -> list[DataLayout]:
@@ -74,7 +80,10 @@ def describe_new_data(instance: RoleInstance) -> list[DataLayout]:
     if "data" in instance.kept or _is_partition(instance):
         return []
     reported = instance.node.cache.layouts
-    found = [layout for layout in describe_data(instance) if layout not in reported]
+    layouts = (
+        replace(each, fingerprint=None) if each.element == HELD_OUT else each for each in describe_data(instance)
+    )
+    found = [layout for layout in layouts if layout not in reported]
     reported.update(found)
     return found
 

@@ -108,6 +108,7 @@ class Checkpoints:
                 self._site_keys["best"] = list_keys(best.roles.values())
         self.ledger = Ledger()
         self.preprocessing = resumed.preprocessing if resumed is not None else None
+        self.held_out = dict(resumed.held_out) if resumed is not None else {}
 
     def list_site_keys(self) -> set[str]:
         """Return the keys of the private nodes' snapshots to which this run's checkpoints refer."""
@@ -260,7 +261,9 @@ class Checkpoints:
 
     def _completed(self, checkpoint: Checkpoint, best: float | None) -> Checkpoint:
         """Return a checkpoint as it is written: with the last saved states of the roles that were lost since."""
-        checkpoint = msgspec.structs.replace(checkpoint, ledger=self.ledger.pack(), preprocessing=self.preprocessing)
+        checkpoint = msgspec.structs.replace(
+            checkpoint, ledger=self.ledger.pack(), preprocessing=self.preprocessing, held_out=dict(self.held_out)
+        )
         roles = checkpoint.roles
         if not self.roles <= roles.keys():
             before = self.last()
@@ -516,7 +519,7 @@ def _data_of(deployed: Deployment) -> dict[RoleId, str]:
     for hosting in deployed.samples():
         if "data" in hosting.elements:
             options = {**hosting.elements["data"].options, "seed": deployed.app.seed}
-            options.pop("fitted", None)
+            options = {name: value for name, value in options.items() if name not in ("fitted", "is_personal")}
             found[hosting.id] = ", ".join(f"{name} {_in_short(value)}" for name, value in options.items())
     if has_protection(deployed.app, "secure"):  # which hides the sample counts
         return {role: _drop_sizes(data) for role, data in found.items()}

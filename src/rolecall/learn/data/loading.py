@@ -9,16 +9,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, overload
+from typing import Any, Literal, TypeAlias, cast, overload
 from weakref import ref
 
 import numpy as np
 
 from rolecall.core.elements import copies_only
 from rolecall.core.errors import ConfigError, DataError, nearest
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, is_regression
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels, is_regression
 from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
-from rolecall.learn.data.partitioning import Partition, feature_noise, own_partition, unsorted_parts
+from rolecall.learn.data.partitioning import Partition, feature_noise, find_group_column, own_partition, unsorted_parts
 from rolecall.learn.data.sources import (
     ENVIRONMENT,
     cifar10,
@@ -166,6 +166,45 @@ def test_set(dataset: str | AnyDataset, *, data_dir: DataDir = None) -> Dataset:
 
 
 test_set.__test__ = False  # type: ignore[attr-defined]  # pytest would run it where a test imports it
+
+
+def match_held_out(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int) -> Indices:
+    """Return the positions in a dataset's `held_out` of the samples that resemble the `shard` of a client.
+
+    Each sample goes to the client that has its counterpart: a training sample of the same label, or the same user.
+    """
+    whole = _plain(dataset)
+    held_out = _plain(dataset_of(dataset).held_out)  # type: ignore[attr-defined]
+    counterparts = _find_counterparts(ref(whole), ref(held_out), find_group_column(partition))
+    return np.flatnonzero(np.isin(counterparts, _shares(whole, partition, of, seed)[index]))
+
+
+@lru_cache(maxsize=8)
+def _find_counterparts(whole: ref[Any], held_out: ref[Any], column: str | None) -> Indices:
+    """Return a training sample for each held-out one, evenly spread over its group, or over all if it has none."""
+
+    def spread(among: Indices, count: int) -> Indices:
+        return among[(2 * np.arange(count) + 1) * len(among) // (2 * count)]
+
+    train, test = cast(Dataset, whole()), cast(Dataset, held_out())
+    found = spread(np.arange(len(train)), len(test))
+    trained, tested = (_group_samples(data, column) for data in (train, test))
+    for group in trained.keys() & tested.keys():
+        found[tested[group]] = spread(np.array(trained[group]), len(tested[group]))
+    return found
+
+
+def _group_samples(data: Any, column: str | None) -> dict[Any, list[int]]:
+    """Return the positions of the samples by their value in a column, or by their class for ""."""
+    is_array = isinstance(data, ArrayDataset)
+    if column:
+        values = _find_column(data, column) if is_array else data.named(column)
+    else:
+        values = None if column is None else class_labels(data.y if is_array else data.partition_labels)
+    groups: dict[Any, list[int]] = {}
+    for at, value in enumerate([] if values is None or np.size(values) != len(data) else np.ravel(values).tolist()):
+        groups.setdefault(value, []).append(at)
+    return groups
 
 
 def _shares(whole: ArrayDataset | ItemDataset, scheme: Partition, parts: int, seed: int) -> Sequence[Indices]:

@@ -65,6 +65,17 @@ def unsorted_parts(
     return _SCHEMES[name](where, arguments, labels, parts, rng)
 
 
+def find_group_column(scheme: Partition) -> str | None:
+    """Return the column by which a scheme sorts samples: its name, "" for the labels, or None if there is none."""
+    if not isinstance(scheme, str):
+        return ""
+    name, arguments = _parsed(f"partition {scheme!r}", scheme)
+    key, equals, column = map(str.strip, (arguments or [""])[-1].partition("="))
+    if name == "users":
+        return key or "users"
+    return None if name not in _BY_LABEL else column if equals and key == "label" else ""
+
+
 def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: int, seed: int) -> list[Indices]:
     """Return what a function of the user's own makes of a data set; raise `ConfigError`, which names the client."""
     where = f"partition {getattr(function, '__qualname__', type(function).__name__)!r}"

@@ -19,7 +19,7 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.access import data_path, hiding_causes, reveal
 from rolecall.learn.data.dataset import ArrayDataset
 from rolecall.learn.data.table_names import MIN_COUNT
-from rolecall.learn.data.tables import find_tables
+from rolecall.learn.data.tables import find_tables, find_test_files
 
 if TYPE_CHECKING:
     from rolecall.learn.data.table_columns import TableColumns
@@ -42,6 +42,7 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         categorical: the categories of each categorical column, each of which is one input.
         classes: the name of each class, by its number; empty for a regression.
         missing: as for `SiteTable`.
+        decimal: the decimal mark that the table was given, which is the default for new files.
     """
 
     label: str
@@ -49,6 +50,7 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     categorical: dict[str, list[str]]
     classes: list[str]
     missing: Literal["fill", "drop", "error"] = "fill"
+    decimal: str | None = None
 
     @property
     def features(self) -> list[str]:
@@ -71,11 +73,13 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             DataError: a column is absent, or a number is malformed. Rows are never dropped, so a missing value is an
                 error too, unless `missing` is "fill".
         """
-        return _encode_rows(self, data_path(rows) if isinstance(rows, str | os.PathLike) else rows, options)
+        if isinstance(rows, str | os.PathLike):
+            return _encode_rows(self, data_path(rows), {"decimal": self.decimal, **options})
+        return _encode_rows(self, rows, options)
 
     def read(self, files: str | os.PathLike[str], **options: Any) -> ArrayDataset:
         """Return the labeled rows of a file, folder or pattern, as a site reads them; see `transform`."""
-        return _encode_files(self, data_path(files), options)
+        return _encode_files(self, data_path(files), {"decimal": self.decimal, **options})
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write a JSON file."""
@@ -124,7 +128,10 @@ def _encode_files(fitted: Preprocessing, place: Path, options: Mapping[str, Any]
     from rolecall.learn.data.table_columns import TableColumns  # which imports pyarrow
 
     xs, ys, unusual = [], [], list[str]()
-    for path in find_tables(place, None):
+    paths = find_tables(place, None)
+    for path in find_test_files(paths):
+        logger.warning("%s is read with the other files of %s. If it is their test file, move it.", path, place)
+    for path in paths:
         columns = TableColumns(path, fitted, options, has_label=True)
         x, gaps, odd = _encode_features(fitted, columns)
         y, gaps[fitted.label] = _encode_labels(fitted, columns)

@@ -61,7 +61,7 @@ class TableColumns:
         for value, at in positions.items():
             alike.setdefault(fold_category(value), set()).add(at)
         found = []
-        for code, value in enumerate(values):
+        for code, value in enumerate(map(_drop_midnight, values)):
             if value in positions:
                 found.append(positions[value])
             elif _is_missing(value):
@@ -90,8 +90,14 @@ def _is_missing(value: str) -> bool:
     return value.lower() not in ("none", "-") and bool(MISSING.match(value))  # these two are often real categories
 
 
+def _drop_midnight(value: str) -> str:
+    """Return a date without the time that Parquet adds to it."""
+    return re.sub(r"^(\d{4}-\d\d-\d\d)[ T]00:00:00(\.0+)?$", r"\1", value)
+
+
 def _normalize(values: Sequence[str]) -> list[str]:
-    """Spell alike what exports spell differently: true and TRUE, and 1 and 1.0, unless both may be codes."""
+    """Spell alike what exports spell differently: true and TRUE, dates, and 1 and 1.0, unless both may be codes."""
+    values = list(map(_drop_midnight, values))
     if all(WHOLE.fullmatch(value) or _is_missing(value) for value in values):
         return [WHOLE.sub(r"\1", value) for value in values]
     given = set(values)

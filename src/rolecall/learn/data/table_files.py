@@ -157,7 +157,7 @@ def read_file(path: Path, label: str, options: TableOptions | None, default_name
 def make_table(rows: Any, options: TableOptions) -> TableFile:
     """Return a `DataFrame` or a list of dicts as a table of text, so that it is read as its CSV file would be."""
     if hasattr(rows, "notna") and hasattr(rows, "columns"):
-        rows = rows.astype(object).where(rows.notna(), None).to_dict("records")
+        rows = rows.astype(str).astype(object).where(rows.notna(), None).to_dict("records")
     if not isinstance(rows, Sequence) or not rows or not all(isinstance(row, Mapping) for row in rows):
         raise DataError("rows", "there is no row to read", "Give a file, a DataFrame, or a list of dicts")
     table = TableFile(Path("rows"), options)

@@ -149,7 +149,8 @@ class _Rows:
         if unclear is not None and not classes and not self._options.regression and self.is_text.any():
             hint = "List all classes in classes=; without it there, missing='drop' skips these rows"
             raise found.error(unclear, "could be a class or a missing value", hint)
-        is_missing = np.array([bool(MISSING.match(name)) and name not in classes for name in found.names])
+        kept = classes or (("-",) if "+" in found.names else ())
+        is_missing = np.array([bool(MISSING.match(name)) and name not in kept for name in found.names])
         hint = "Fill it in, or set missing='drop' to skip such rows. "
         self._drop(column, is_missing[found.codes], hint + "If it is the name of a class, list all classes in classes=")
         return self._check_names(found)

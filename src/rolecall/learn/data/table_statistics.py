@@ -91,7 +91,12 @@ def combine_statistics(table: SiteTable, sites: _Sites, warn: _Warn) -> Preproce
     categorical = {name: given or _unite(table, name, sites, warn) for name, given in table.categorical.items()}
     classes = _unite(table, table.label, sites, warn) if table.classes is None else table.classes
     return Preprocessing(
-        label=table.label, numeric=numeric, categorical=categorical, classes=classes, missing=table.missing
+        label=table.label,
+        numeric=numeric,
+        categorical=categorical,
+        classes=classes,
+        missing=table.missing,
+        decimal=table.options.get("decimal"),
     )
 
 

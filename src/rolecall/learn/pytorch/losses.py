@@ -175,7 +175,7 @@ class Classes(Criterion):
             raise self._misfit(outputs, targets, "Give one label for each sample or position")
         if outputs.shape[dim] == 1:
             is_measured = targets.is_floating_point() and not targets.equal(targets.round())
-            cure = "Use the loss 'mse' for regression" if is_measured else _ONE_LOGIT
+            cure = "Use the loss 'mse' for regression" if is_measured else f"{_ONE_LOGIT}, and 'mse' for regression"
             raise self._error(f"a single output cannot distinguish classes. {cure}")
         targets = self._labels(targets)
         return (outputs.flatten(0, -2), targets.flatten()) if dim != 1 else (outputs, targets)

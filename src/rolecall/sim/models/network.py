@@ -8,6 +8,7 @@ equally; a link belongs to its pair. Delivery is reliable and in order, as over 
 from __future__ import annotations
 
 import hashlib
+import logging
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable
 from heapq import heappop, heappush
@@ -21,6 +22,8 @@ from rolecall.core.errors import ConfigError
 
 Trace: TypeAlias = tuple[tuple[float, float], ...]
 """Pairs of a time in seconds and the share of the nominal bandwidth from then on."""
+
+logger = logging.getLogger(__name__)
 
 
 class Rate:
@@ -81,12 +84,13 @@ class Rate:
 def check_trace(trace: Trace, period_s: float | None) -> None:
     """Raise `ConfigError` for an invalid trace."""
     times_s = [at_s for at_s, _ in trace]
-    if times_s != sorted(set(times_s)) or any(at_s < 0 for at_s in times_s):
+    if times_s != sorted(set(times_s)) or not all(at_s >= 0 for at_s in times_s):
         raise ConfigError("trace", f"its times are {times_s}", hint="Give increasing times of 0 or more")
-    if any(share < 0 for _, share in trace):
-        raise ConfigError("trace", "a fraction is negative", hint="Give fractions of the bandwidth, such as 0.5")
+    if not all(share >= 0 for _, share in trace):
+        raise ConfigError("trace", "a fraction is negative or NaN", hint="Give fractions of the bandwidth, such as 0.5")
     stays = [share for _, share in trace] if period_s is not None else [share for _, share in trace[-1:]]
-    if trace and not any(stays):
+    begins_full = period_s is not None and 0 not in times_s
+    if trace and not any(stays) and not begins_full:
         raise ConfigError("trace", "it ends without any bandwidth", hint="End it with a fraction above 0")
     if period_s is not None and (period_s <= 0 or (times_s and times_s[-1] >= period_s)):
         raise ConfigError("period_s", f"{period_s:g} s does not reach past the last time of the trace")
@@ -319,6 +323,14 @@ class _Medium(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
                 raise ConfigError(where, f"it is {value}", hint="Give 0 or more")
             if name == "loss" and value >= 1:
                 raise ConfigError(where, f"it is {value}", hint="Give a fraction below 1; `cut` loses everything")
+        try:
+            trace = tuple((float(at_s), float(share)) for at_s, share in self.trace)
+        except (TypeError, ValueError):
+            raise ConfigError("trace", "it is not a list of pairs", hint="Give (seconds, fraction) in each") from None
+        msgspec.structs.force_setattr(self, "trace", trace)
+        check_trace(trace, self.period_s)
+        if trace and not any(getattr(self, name) for name in self.__struct_fields__ if name.endswith("_bps")):
+            logger.warning("%s.trace has no effect without a bandwidth to scale. Give one.", type(self).__name__)
 
 
 class LinkModel(_Medium, frozen=True, kw_only=True):
@@ -403,6 +415,11 @@ class NetworkModel:
             for peer, pair in before.pairs.items():
                 pair.configure()
                 self._ports[peer].pairs[node].configure()
+
+    @property
+    def attached(self) -> Collection[str]:
+        """The nodes to which a line has been attached."""
+        return self._attached.keys()
 
     def begin(self) -> None:
         """Forget the traffic of an earlier simulation, whose clock began at 0 as well."""

@@ -37,6 +37,7 @@ from rolecall.learn import (
 from rolecall.learn.adapters.keras_model import KerasModel, adopt_keras_model, is_keras_model
 from rolecall.learn.data.classes import align_data, name_test_sets, read_site
 from rolecall.learn.data.items import dataset_of, loader_batch_size
+from rolecall.learn.data.loading import match_held_out
 from rolecall.learn.data.site_tables import parse_fitted
 from rolecall.learn.data.tables import pool_single_table
 from rolecall.learn.data.views import part_of
@@ -151,11 +152,19 @@ def own_data(read: Callable[..., Any], index: int, seed: int = 0) -> Dataset:
         return read_site(read, index)
 
 
-def validated_shard(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int = 0) -> Dataset:
-    """Return a client's `shard` of a dataset, with an equal part of the dataset's `held_out` as its held-out data."""
+def validated_shard(
+    dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int = 0, *, is_personal: bool = False
+) -> Dataset:
+    """Return a client's `shard` of a dataset, with a part of the dataset's `held_out` as its held-out data.
+
+    The parts are equal. With `is_personal`, they have the classes or users of each client's training data instead.
+    """
     held_out: Any = getattr(dataset_of(dataset), "held_out", None)
     found: Any = shard(dataset, partition, index, of, seed)
-    found.held_out = part_of(held_out, np.arange(index, len(held_out), of))
+    at = np.arange(index, len(held_out), of)
+    if is_personal and partition != "iid":
+        at = match_held_out(dataset, partition, index, of, seed)
+    found.held_out = part_of(held_out, at)
     return cast(Dataset, found)
 
 
@@ -241,6 +250,8 @@ def prepare_workload(build: Build, *, has_server: bool = True) -> WorkloadElemen
         raise ConfigError("test", "the model has personal layers, which the server lacks", hint=hint)
     test = None if given is None and (has_own or (has_server and is_personal)) else test_element(data, given)
     share = _refer_to_partition(build, share, test)
+    if share.factory is validated_shard and (has_own or is_personal):
+        share = structs.replace(share, options={**share.options, "is_personal": True})
     if has_own or (has_server and test is None):
         share = structs.replace(share, initialize=hold_out)
     _adapt_batch_size(build, share)
