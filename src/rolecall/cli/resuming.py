@@ -27,6 +27,8 @@ def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> 
     overrides = [override for override in earlier.overrides if _name(override) not in names]
     kept = {name: getattr(earlier, name) for name in earlier.__struct_fields__ if name not in given}
     kept.pop("overrides", None)
+    if kept.pop("has_offload_object") and "offload" not in given:
+        notify("warning: that run's offload= was an object, which is not saved. Give --offload to keep offloading")
     if "engine" in given and now.engine in ("local", "sim", "nodes", "slurm"):  # these would refuse it
         kept.pop("workers", None)
     if "engine" in given and now.engine not in ("nodes", earlier.engine):

@@ -261,6 +261,7 @@ async def run(
         wandb=wandb,
         check=bool(verify_messages),
         offload=offload if isinstance(offload, str) else None,
+        has_offload_object=offload is not None and not isinstance(offload, str),
         monitor=monitor is not None,
         min_nodes=None if min_nodes is None else int(min_nodes),
         wait_for_nodes_s=None if wait_for_nodes_s is None else float(wait_for_nodes_s),

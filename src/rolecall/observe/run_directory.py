@@ -70,6 +70,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     wandb: str | None = None
     check: bool = False
     offload: str | None = None
+    has_offload_object: bool = False  # a script gave one, which cannot be stored
     monitor: bool = False
     min_nodes: int | None = None
     wait_for_nodes_s: float | None = None

@@ -92,3 +92,11 @@ def test_size_of_torch_items_is_measured():
 
     items = torch.utils.data.TensorDataset(torch.zeros(16, 1000), torch.zeros(16))
     assert measure_sample_bytes(dataset_of(items)) == pytest.approx(4004, rel=0.01)
+
+
+@pytest.mark.parametrize("changed", [{"shard_size": 10}, {"shard_size": 20, "epochs": 4}])
+def test_the_allocator_keeps_sizes_that_are_changed_on_resume(changed, tmp_path):
+    rc.run_sync(build(shard_size=20, devices="edge", rounds=5), engine="sim", checkpoints=tmp_path)
+    app = build(devices="edge", rounds=15, **changed)
+    resumed = rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last")
+    assert set(logged(resumed, "shard_size")[-12:]) == {changed["shard_size"]}

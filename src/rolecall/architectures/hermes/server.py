@@ -24,7 +24,7 @@ class HermesState(msgspec.Struct):
     """The allocator's measurements and choices, and the workers that continue from a model of their own.
 
     `pulled` has the exact model that each worker pulled last, if a codec or a transform needs the difference from it,
-    and `pulled_versions` its version.
+    and `pulled_versions` its version. `settings` are the workers' options during the measurements.
     """
 
     timings: AllocationState = msgspec.field(default_factory=AllocationState)
@@ -32,6 +32,7 @@ class HermesState(msgspec.Struct):
     independent: dict[str, bool] = {}
     pulled: dict[str, Tensors] = {}
     pulled_versions: dict[str, int] = {}
+    settings: dict[str, str] = {}
 
 
 def weigh_push(global_loss: float, pushed_loss: float) -> float:
@@ -153,6 +154,8 @@ class HermesServer(MergingServer, takes="rounds quorum deadline_s loss_weights a
             raise ConfigError(self.id, problem, hint=hint)
 
     def _allocate(self, worker: rc.RoleId, push: HermesPush) -> None:
+        if self.hermes.settings.setdefault(worker, push.settings) != push.settings:  # the target would undo the change
+            self.hermes.timings, self.hermes.workloads, self.hermes.settings = AllocationState(), {}, {}
         timings, timing = self.hermes.timings, push.timing
         if timing is None or not self.allocator.record(timings, worker, timing, self.clocks):
             return

@@ -39,12 +39,13 @@ class HermesPush(Push, frozen=True, kw_only=True):
     """The report of a local round; `values` has the model only if the gate has opened.
 
     `timing` is None for a worker's first round, which includes warming up. `batch_size` is the worker's own setting,
-    and `available` the number of samples that it can draw and has memory for.
+    and `available` the number of samples that it can draw and has memory for. `settings` identifies its options.
     """
 
     timing: RoundTiming | None
     batch_size: int
     available: int
+    settings: str = ""
 
 
 class ShardRequest(msgspec.Struct, frozen=True):
@@ -137,6 +138,7 @@ class HermesWorker(
             timing=timing if self._is_warm else None,
             batch_size=self._batch_size(Job()),
             available=min(available, self._capacity or available),
+            settings=f"{self.epochs} {self.shard_size} {self._batch_size(Job())}",
         )
         self._is_warm = True
         return push

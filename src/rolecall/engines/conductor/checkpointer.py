@@ -400,8 +400,14 @@ class Checkpointer:
             self._last_tests.update({test.role.home: test for test in tests})
             tests = [test for node, test in self._last_tests.items() if taken.holder and node == taken.holder.home]
         else:
+            if taken.holder in taken.counters and self._keeps_privacy_account(taken.holder):
+                self._round = taken.counters[taken.holder]  # a round that the budget refused has begun, but is not done
             tests = [test for test in tests if test.values["round"] == self._round]
-        return taken._replace(checkpoint=msgspec.structs.replace(taken.checkpoint, score=self._score(tests)))
+        checkpoint = msgspec.structs.replace(taken.checkpoint, round=self._round, score=self._score(tests))
+        return taken._replace(checkpoint=checkpoint)
+
+    def _keeps_privacy_account(self, role: RoleId) -> bool:
+        return bool(getattr(self._run.roles[role].role_class, "keeps_privacy_account", False))
 
     def _score(self, tests: list[Metric]) -> float | None:
         """Return the score of a checkpoint from the tests of its round; of several peers, the mean."""

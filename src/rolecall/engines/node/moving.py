@@ -22,7 +22,7 @@ from rolecall.core.context import caller, deadline
 from rolecall.core.declarations import Declarations, declarations
 from rolecall.core.errors import ConfigError, NotAllowed, RolecallError, UnknownRole
 from rolecall.core.ids import RoleId
-from rolecall.engines.node.reports import TypedValue
+from rolecall.engines.node.reports import FOREVER, TypedValue
 from rolecall.engines.node.shipments import Pieces, SegmentCollector, Shipment, ShippedValue, split_segments
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.elements import load_elements
@@ -37,7 +37,8 @@ from rolecall.wire.serialization.extensions import keeping_torch
 class MovedState(msgspec.Struct, frozen=True):
     """All that moves with a role: its snapshot, and whether its main routine continues.
 
-    `former` are the nodes that it has been on, `rounds` what its routines have begun since the last checkpoint.
+    `former` are the nodes that it has been on, `rounds` what its routines have begun since the last checkpoint,
+    and `hold_at` after how many they wait for the next.
     """
 
     snapshot: ShippedValue
@@ -45,6 +46,7 @@ class MovedState(msgspec.Struct, frozen=True):
     former: list[str]
     rounds: dict[str, int]
     was_saved: bool = False
+    hold_at: int = FOREVER
 
 
 class Waiting(msgspec.Struct, frozen=True):
@@ -155,9 +157,8 @@ class MovingAgent(NodeRole):
                 snapshot = shipment.add(taken, snapshot_type(type(instance.role)), f"{role}: state")
             await self._send(target, role, shipment)
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
-            goes_on, begun = instance.main_goes_on, self._node.gate.begun if self._node.gate is not None else {}
-            rounds = {routine: count for routine, count in begun.items() if routine.startswith(f"{role}.")}
-            state = MovedState(snapshot, goes_on, former, rounds, instance.was_saved)
+            rounds, hold_at = self._count_rounds(instance)
+            state = MovedState(snapshot, instance.main_goes_on, former, rounds, instance.was_saved, hold_at)
             await target.take_state(role, state)
         except BaseException:
             instance.stay()
@@ -309,7 +310,17 @@ class MovingAgent(NodeRole):
         self._former[role] = state.former
         if self._node.gate is not None:
             self._node.gate.begun.update(state.rounds)
+            if self._node.gate.limit == FOREVER:  # this node has joined since the last checkpoint
+                self._node.gate.hold_at(state.hold_at)
         self._node.arrive(instance)
+
+    def _count_rounds(self, instance: RoleInstance) -> tuple[dict[str, int], int]:
+        """Return the rounds that a role's routines have begun, and after how many they wait for a checkpoint."""
+        if (gate := self._node.gate) is None:
+            return {}, FOREVER
+        own = [routine for routine in (*gate.begun, *gate.started) if routine.startswith(f"{instance.id}.")]
+        rounds = {routine: gate.begun[routine] for routine in own if routine in gate.begun}
+        return rounds, gate.limit if own or instance.main_goes_on else FOREVER
 
     async def _admit_names(self, role: RoleId, names: list[str]) -> None:
         """Raise `ConfigError` unless this node may import the classes and functions that a snapshot names."""

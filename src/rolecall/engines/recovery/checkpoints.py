@@ -100,6 +100,11 @@ class Checkpoints:
         self.frozen = resumed.frozen if resumed is not None else None
         """The checksums of the model's frozen entries, once they are known."""
         self._is_source_best = self._has_released = False
+        self._replaces_later = self._is_own and self._is_later("last")
+        """Whether the directory has rounds after the one that this run resumes from."""
+        self._has_later_best = self._is_later("best")
+        if resumed is not None and self._has_later_best:
+            self._best, self._is_source_best = resumed.score, resumed.score is not None
         keys = set() if resumed is None else list_keys(resumed.roles.values())
         self._site_keys = {"resumed": keys, "last": set(), "best": set()}
         if keys and source is not None:
@@ -109,6 +114,29 @@ class Checkpoints:
         self.ledger = Ledger()
         self.preprocessing = resumed.preprocessing if resumed is not None else None
         self.held_out = dict(resumed.held_out) if resumed is not None else {}
+
+    def _is_later(self, kind: str) -> bool:
+        """Return whether the last or best checkpoint beside the resumed one is, or may be, of a later round."""
+        source, newest = self._source, (_CHECKPOINT.format(each) for each in (kind, "last", "failed"))
+        if source is None or self.resumed is None or source.name in newest:
+            return False
+        file = source.with_name(_CHECKPOINT.format(kind))
+        try:
+            return file.exists() and read_checkpoint(file).round > self.resumed.round
+        except DataError:
+            return True
+
+    def _keep_later_rounds(self) -> None:
+        """Before the first write, keep the files of the rounds that this run abandons in the directory `later`."""
+        if self._replaces_later:
+            (later := self.directory / "later").mkdir(exist_ok=True)
+            for name in CHECKPOINT_FILES:
+                (later / name).unlink(missing_ok=True)
+                _keep(self.directory / name, later / name)
+            logger.warning("checkpoints: those of the rounds that this run replaces are now in %s", later)
+            if self._has_later_best:
+                (self.directory / _CHECKPOINT.format("best")).unlink(missing_ok=True)
+            self._replaces_later = False
 
     def list_site_keys(self) -> set[str]:
         """Return the keys of the private nodes' snapshots to which this run's checkpoints refer."""
@@ -143,7 +171,7 @@ class Checkpoints:
         """Rank the best and the resumed checkpoint by new scores of their rounds."""
         assert self._source is not None and self.resumed is not None
         file = self._source.with_name(_CHECKPOINT.format("best"))
-        self._best = scores.get(read_checkpoint(file).round) if file.exists() else None
+        self._best = scores.get(read_checkpoint(file).round) if file.exists() and not self._has_later_best else None
         score = scores.get(self.resumed.round)
         is_failed = self._source.name == _CHECKPOINT.format("failed")
         if score is not None and not is_failed and (self._best is None or score > self._best):
@@ -161,6 +189,7 @@ class Checkpoints:
         last = self.directory / _CHECKPOINT.format("last")
         aside = None
         try:
+            self._keep_later_rounds()
             if not self._is_own:
                 aside = self._begin()
             if self._is_source_best and self._source is not None:
@@ -201,6 +230,7 @@ class Checkpoints:
 
     def _claim(self) -> bool:
         """Return whether the directory is this run's; only a checkpoint may displace another run's files."""
+        self._keep_later_rounds()
         if not self._is_own and not self._files():
             self._begin()
         return self._is_own
@@ -232,6 +262,7 @@ class Checkpoints:
 
     def adopt(self, fetched: Path) -> None:
         """Move the files of a conductor elsewhere from a directory into this run's; raises `OSError`."""
+        self._keep_later_rounds()
         aside = None if self._is_own else self._begin()
         failed = self.directory / _CHECKPOINT.format("failed")
         if (fetched / failed.name).exists():
@@ -283,7 +314,7 @@ class Checkpoints:
             logger.warning(
                 "checkpoints: those of an earlier run are now in %s; resume=%r resumes from them", aside, str(aside)
             )
-        if self._source is not None:
+        if self._source is not None and not self._has_later_best:
             for best in (_CHECKPOINT.format("best"), _MODEL["best"]):
                 _keep(self._source.with_name(best), self.directory / best)
         if self.preprocessing is not None:

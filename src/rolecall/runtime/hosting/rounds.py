@@ -33,7 +33,7 @@ class RoundGate:
         self, started: Collection[str], limit: int, waits: Callable[[str, int], None], is_asynchronous: bool
     ) -> None:
         self.is_asynchronous = is_asynchronous
-        self.started, self._limit, self._waits = started, limit, waits
+        self.started, self.limit, self._waits = started, limit, waits
         self.begun: dict[str, int] = {}
         """How many rounds each routine has begun since all went on together."""
         self.round: int | None = None
@@ -44,7 +44,7 @@ class RoundGate:
 
     def holds(self, routine: str) -> bool:
         """Return whether a routine at a safe point is to wait there."""
-        return self.begun.get(routine, 0) >= self._limit
+        return self.begun.get(routine, 0) >= self.limit
 
     async def changed(self, routine: str) -> None:
         """Say that a routine waits; return when it may look again whether it still has to."""
@@ -61,7 +61,7 @@ class RoundGate:
 
     def hold_at(self, limit: int) -> None:
         """Let routines wait after so many rounds."""
-        self._limit = limit
+        self.limit = limit
         self.wake()
 
     def go_on(self, limit: int, round: int | None = None) -> None:
