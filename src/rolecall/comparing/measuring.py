@@ -118,12 +118,13 @@ def _is_ready_made(source: ElementSource) -> bool:
 
 def hold_out_everywhere(app: App) -> tuple[App, dict[RoleId, Dataset]]:
     """Return an expanded application whose clients all hold data out, as personal architectures do, and those data."""
+    partitions = [form for each in (shard, validated_shard) for form in (each, f"{each.__module__}:{each.__name__}")]
 
     def change(slot: str, spec: ElementSpec) -> ElementSpec:
         if slot != "data":
             return spec
-        if spec.factory is shard and getattr(spec.options.get("dataset"), "held_out", None) is not None:
-            spec = msgspec.structs.replace(spec, factory=validated_shard)
+        if spec.factory in partitions and getattr(spec.options.get("dataset"), "held_out", None) is not None:
+            spec = msgspec.structs.replace(spec, factory=validated_shard, options={**spec.options, "is_personal": True})
         return msgspec.structs.replace(spec, initialize=spec.initialize or hold_out)
 
     app = replace_elements(app, change)

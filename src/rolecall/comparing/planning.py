@@ -21,6 +21,7 @@ from rolecall.architectures.base import ClientTester, Tester
 from rolecall.architectures.base.building.architecture import COMMON_WORDS, RefusedKeyword
 from rolecall.architectures.base.building.copies import with_own_copies
 from rolecall.architectures.base.families.common import CommonSettings
+from rolecall.architectures.base.families.elements import validated_shard
 from rolecall.architectures.base.families.model_checks import has_own_lr
 from rolecall.architectures.base.training.testers import HeldOutTester
 from rolecall.architectures.fedavg import WITHOUT_PRIVACY
@@ -264,7 +265,9 @@ def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
     if {"clients", "partition"} & set(built.refused) and not _is_partitioned(work.data):
         count, scheme = _value(offered, "clients", 10), _value(offered, "partition", "iid")
         data_seed = seed_for(seed, "element", "data")
-        parts = [shard(work.data, scheme, index, count, data_seed) for index in range(count)]
+        has_held_out = getattr(work.data, "held_out", None) is not None
+        split: Any = partial(validated_shard, is_personal=True) if has_held_out else shard
+        parts = [split(work.data, scheme, index, count, data_seed) for index in range(count)]
         offered.pop("partition", None)
         built = call_builder(variant.contender, work.model, parts, offered)
     applied_here = ("clients", "partition", "devices", "network", "server_network")

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import ditto, local_only
+from rolecall.architectures import ditto, fedavg, local_only
 from rolecall.architectures.base import validated_shard
 from rolecall.learn import MLP, ArrayDataset, hold_out, load
 
@@ -50,3 +50,40 @@ def test_a_client_may_get_no_held_out_sample():
     history = rc.run_sync(app, engine="sim", seed=1)
     assert history.last("client_accuracy") is not None
     assert not history.failures
+
+
+@pytest.mark.parametrize("column", ["users", "y"])
+def test_a_partition_function_may_split_by_user_or_by_class(column):
+    def split(data, clients, rng):
+        return [np.flatnonzero(getattr(data, column) % clients == index) for index in range(clients)]
+
+    part = validated_shard(make_numbered(), split, 0, 5, is_personal=True)
+    assert set(getattr(part.held_out, column)) == {0, 5}
+
+
+def test_held_out_data_without_users_are_reported(caplog):
+    data = make_numbered()
+    data.held_out = ArrayDataset(data.held_out.x, data.held_out.y)
+    validated_shard(data, "users", 0, 5, is_personal=True)
+    assert "held_out has no column 'users'" in caplog.text
+
+
+def test_held_out_samples_have_the_noise_of_their_client():
+    data = hold_out(ArrayDataset(np.zeros((400, 50)), np.arange(400) % 2), 0.5)
+    for index in range(2):
+        part = validated_shard(data, "noise(1.0)", index, 2, is_personal=True)
+        assert part.held_out.x.std() == pytest.approx(part.x.std(), rel=0.05)
+        assert not np.array_equal(part.held_out.x[0], part.x[0])
+
+
+def wrap_fedavg(model, data, rounds=1, lr=0.1):
+    return fedavg.app(model, data, rounds=rounds, lr=lr)
+
+
+@pytest.mark.parametrize("others", [[], [ditto]])
+def test_all_contenders_train_on_all_that_is_not_held_out(others):
+    data = hold_out(load("digits"))
+    options = {"clients": 5, "partition": "shards(2)", "rounds": 1, "seeds": 1, "points": 1, "lr": 0.2}
+    first, wrapped, *_ = rc.compare([fedavg, wrap_fedavg, *others], MLP, data, **options).runs
+    assert first.points[-1].samples == wrapped.points[-1].samples == len(data)
+    assert first.points[-1].accuracy == wrapped.points[-1].accuracy

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -102,7 +103,7 @@ class DataAgreement:
     async def compare_nodes(self, found: Mapping[str, Mapping[str, Sequence[DataLayout]]]) -> None:
         """Compare the nodes that the run starts with. In a conflict, required nodes prevail, and then the majority."""
         optional = {
-            node: frozenset((each.features, each.classes) for layouts in roles.values() for each in layouts)
+            node: frozenset((each.features, each.classes) for each in chain(*roles.values()) if _has_form(each))
             for node, roles in found.items()
             if self._dropouts.is_optional(node)
         }
@@ -123,9 +124,10 @@ class DataAgreement:
                 if layout.unusual and not layout.element.endswith(".held_out"):
                     text = f"most values in the columns {list(layout.unusual)} do not fit the preprocessing"
                     self._warn(f"{role} ({layout.element}): {text}. Check their units, spelling and gaps.")
-                if layout.fingerprint is not None and layout.element == HELD_OUT:
-                    held_out[role] = layout.fingerprint
-                elif layout.fingerprint is not None:
+                if not _has_form(layout):
+                    held_out[role] = str(layout.fingerprint)
+                    continue
+                if layout.fingerprint is not None:
                     self._tested[role] = layout
                 self._add(role, replace(layout, unusual=(), fingerprint=None))
         if held_out and not self._is_protected:
@@ -169,6 +171,11 @@ class DataAgreement:
 
     def _warn(self, text: str) -> None:
         self._run.warn_once("data", text)
+
+
+def _has_form(layout: DataLayout) -> bool:
+    """Return whether a layout describes columns and classes; that of `describe_held_out` has only a fingerprint."""
+    return layout.element != HELD_OUT or layout.fingerprint is None
 
 
 def _layout_of(legend: Mapping[str, Mapping[str, int]]) -> DataLayout:

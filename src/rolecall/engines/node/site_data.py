@@ -62,13 +62,21 @@ def describe_data(instance: RoleInstance) -> list[DataLayout]:
         source = instance.hosting.elements.get(name)
         is_own = source is None or not is_packaged(source.make)
         found += describe_element(name, held[name], held.get("model"), is_own=is_own)
-    if get_site_policy().is_private:
+    if "data" in names or get_site_policy().is_private:
         return found
-    tested = {"test_data": held.get("test_data")}
-    if "data" in names:
-        is_hidden = _is_partition(instance) or get_site_policy().requires_protection
-        tested = {} if is_hidden else {HELD_OUT: getattr(held["data"], "held_out", None)}
-    return [replace(each, fingerprint=_take_fingerprint(tested.get(each.element))) for each in found]
+    tested = {"test_data": _take_fingerprint(held.get("test_data"))}
+    return [replace(each, fingerprint=tested.get(each.element)) for each in found]
+
+
+def describe_held_out(instance: RoleInstance) -> list[DataLayout]:
+    """Return the fingerprint of a client's held-out data; the first partition of a dataset stands for all."""
+    policy, source = get_site_policy(), instance.hosting.elements.get("data")
+    if source is None or policy.is_private or policy.requires_protection:
+        return []
+    if "partition" in source.options and source.options.get("index"):
+        return []
+    fingerprint = _take_fingerprint(getattr(vars(instance.role).get("data"), "held_out", None))
+    return [] if fingerprint is None else [DataLayout(element=HELD_OUT, fingerprint=fingerprint)]
 
 
 def _take_fingerprint(data: Any) -> str | None:
@@ -80,10 +88,7 @@ def describe_new_data(instance: RoleInstance) -> list[DataLayout]:
     if "data" in instance.kept or _is_partition(instance):
         return []
     reported = instance.node.cache.layouts
-    layouts = (
-        replace(each, fingerprint=None) if each.element == HELD_OUT else each for each in describe_data(instance)
-    )
-    found = [layout for layout in layouts if layout not in reported]
+    found = [layout for layout in describe_data(instance) if layout not in reported]
     reported.update(found)
     return found
 

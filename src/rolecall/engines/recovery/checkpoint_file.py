@@ -64,7 +64,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         legends: how the data of one role of each name numbered their features and classes.
         criterion: what the scores are of, `main max NAME` or an `EarlyStopping.criterion`; None for the default.
         preprocessing: that of the run's `SiteTable`, as JSON.
-        held_out: the fingerprint of the held-out data of each role that reads its own data.
+        held_out: the fingerprint of the held-out data of clients.
         ledger: the privacy ledger, see `Ledger.pack`; None without one, and before version 0.4.
         job: identifies the run within its Slurm job, which resumes it after a requeue.
     """

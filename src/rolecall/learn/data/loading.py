@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import threading
@@ -36,6 +37,8 @@ __all__ = ("DatasetInfo", "datasets", "load", "register", "shard", "test_set")
 
 Split: TypeAlias = Literal["train", "test"]
 DataDir: TypeAlias = str | os.PathLike[str] | None
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -168,42 +171,55 @@ def test_set(dataset: str | AnyDataset, *, data_dir: DataDir = None) -> Dataset:
 test_set.__test__ = False  # type: ignore[attr-defined]  # pytest would run it where a test imports it
 
 
-def match_held_out(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int) -> Indices:
-    """Return the positions in a dataset's `held_out` of the samples that resemble the `shard` of a client.
+def match_held_out(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int) -> Dataset:
+    """Return the samples of a dataset's `held_out` that resemble the `shard` of a client.
 
-    Each sample goes to the client that has its counterpart: a training sample of the same label, or the same user.
+    Each sample goes to the client that has its counterpart: a training sample of the same class, or the same user.
     """
     whole = _plain(dataset)
     held_out = _plain(dataset_of(dataset).held_out)  # type: ignore[attr-defined]
-    counterparts = _find_counterparts(ref(whole), ref(held_out), find_group_column(partition))
-    return np.flatnonzero(np.isin(counterparts, _shares(whole, partition, of, seed)[index]))
+    counterparts = _find_counterparts(ref(whole), ref(held_out), partition if isinstance(partition, str) else None)
+    at = np.flatnonzero(np.isin(counterparts, _shares(whole, partition, of, seed)[index]))
+    return feature_noise(part_of(held_out, at), partition, index, of, seed + 1)
 
 
 @lru_cache(maxsize=8)
-def _find_counterparts(whole: ref[Any], held_out: ref[Any], column: str | None) -> Indices:
-    """Return a training sample for each held-out one, evenly spread over its group, or over all if it has none."""
+def _find_counterparts(whole: ref[Any], held_out: ref[Any], scheme: str | None) -> Indices:
+    """Return a training sample for each held-out one, evenly spread over its group, or over all if it has none.
+
+    Without a `scheme`, a function has split the data, perhaps by class or by user; the last group that fits decides.
+    """
 
     def spread(among: Indices, count: int) -> Indices:
         return among[(2 * np.arange(count) + 1) * len(among) // (2 * count)]
 
     train, test = cast(Dataset, whole()), cast(Dataset, held_out())
     found = spread(np.arange(len(train)), len(test))
-    trained, tested = (_group_samples(data, column) for data in (train, test))
-    for group in trained.keys() & tested.keys():
-        found[tested[group]] = spread(np.array(trained[group]), len(tested[group]))
+    column = None if scheme is None else find_group_column(scheme)
+    for columns in ([""], ["users"], ["users", ""]) if scheme is None else [[column]] if column is not None else []:
+        trained, tested = (_group_samples(data, columns) for data in (train, test))
+        if column and not tested:
+            text = "partition %r: the held_out has no column %r, so clients are tested on other clients' samples."
+            logger.warning(text, scheme, column)
+        for group in trained.keys() & tested.keys():
+            found[tested[group]] = spread(np.array(trained[group]), len(tested[group]))
     return found
 
 
-def _group_samples(data: Any, column: str | None) -> dict[Any, list[int]]:
-    """Return the positions of the samples by their value in a column, or by their class for ""."""
-    is_array = isinstance(data, ArrayDataset)
-    if column:
-        values = _find_column(data, column) if is_array else data.named(column)
-    else:
-        values = None if column is None else class_labels(data.y if is_array else data.partition_labels)
-    groups: dict[Any, list[int]] = {}
-    for at, value in enumerate([] if values is None or np.size(values) != len(data) else np.ravel(values).tolist()):
-        groups.setdefault(value, []).append(at)
+def _group_samples(data: Any, columns: Sequence[str]) -> dict[tuple[Any, ...], list[int]]:
+    """Return the positions of the samples by their values in some columns, where "" is the class."""
+    keys, is_array = list[list[Any]](), isinstance(data, ArrayDataset)
+    for column in columns:
+        if column:
+            values = _find_column(data, column) if is_array else data.named(column)
+        else:
+            values = class_labels(data.y if is_array else data.partition_labels)
+        if values is None or np.size(values) != len(data):
+            return {}
+        keys.append(np.ravel(values).tolist())
+    groups: dict[tuple[Any, ...], list[int]] = {}
+    for at, key in enumerate(zip(*keys, strict=True)):
+        groups.setdefault(key, []).append(at)
     return groups
 
 

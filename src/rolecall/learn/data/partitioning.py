@@ -11,6 +11,7 @@ import numpy.typing as npt
 
 from rolecall.core.call_text import split_call
 from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, as_float, as_numbers, class_labels, to_numpy
 
 __all__ = ("Partition", "partition")
@@ -65,10 +66,8 @@ def unsorted_parts(
     return _SCHEMES[name](where, arguments, labels, parts, rng)
 
 
-def find_group_column(scheme: Partition) -> str | None:
+def find_group_column(scheme: str) -> str | None:
     """Return the column by which a scheme sorts samples: its name, "" for the labels, or None if there is none."""
-    if not isinstance(scheme, str):
-        return ""
     name, arguments = _parsed(f"partition {scheme!r}", scheme)
     key, equals, column = map(str.strip, (arguments or [""])[-1].partition("="))
     if name == "users":
@@ -80,7 +79,8 @@ def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: 
     """Return what a function of the user's own makes of a data set; raise `ConfigError`, which names the client."""
     where = f"partition {getattr(function, '__qualname__', type(function).__name__)!r}"
     _require_enough(where, len(data), parts)
-    given = list(function(data, parts, np.random.default_rng([seed % 2**64, parts])))
+    with PrivateRandom.of_purpose(seed, parts).drawing(once=True):  # every process must find the same parts
+        given = list(function(data, parts, np.random.default_rng([seed % 2**64, parts])))
     if len(given) != parts:
         raise ConfigError(where, f"it returned {len(given)} parts for {parts} clients", hint="Return one for each")
     found = [to_numpy(part) for part in given]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -17,6 +19,11 @@ WINDOW: Final = 256
 """How many samples in a row are shuffled among themselves; up to twice as many are in memory."""
 _MOST: Final = 10_000_000
 _END: Final = object()
+_WATCHED: Final = 32
+_first_labels: Final = WeakKeyDictionary["SampleStream", dict[int, int] | None]()
+"""The labels that the first samples of a part had in its first pass; None once another pass has differed."""
+
+logger = logging.getLogger(__name__)
 
 
 class SampleStream:
@@ -28,13 +35,16 @@ class SampleStream:
     def __init__(self, source: Iterable[Any], chosen: Indices | None = None) -> None:
         self.source = source
         self._chosen = np.arange(_length(source)) if chosen is None else chosen
+        self._is_part = False
 
     def __len__(self) -> int:
         return len(self._chosen)
 
     def only(self, chosen: Indices) -> SampleStream:
         """Return the stream of some of these samples, by their ascending numbers here."""
-        return SampleStream(self.source, self._chosen[chosen])
+        part = SampleStream(self.source, self._chosen[chosen])
+        part._is_part = self._is_part or len(part) < len(self)
+        return part
 
     def opened(self) -> Callable[[Sequence[int]], list[Any]]:
         """Return a function that gives samples by their numbers.
@@ -60,13 +70,37 @@ class SampleStream:
     def _rows(self) -> Iterator[Any]:
         """Yield the chosen samples."""
         found, at = iter(self.source), 0
-        for number in self._chosen.tolist():
+        for count, number in enumerate(self._chosen.tolist()):
             row = next(islice(found, number - at, None), _END)
             if row is _END:
                 problem = f"dataset {type(self.source).__name__!r}: it ended before sample {number + 1:,}"
                 raise CallerError(f"{problem}. It must yield len() samples, and the same ones in each pass.")
             at = number + 1
+            if self._is_part and count < _WATCHED:
+                self._watch_order(number, row)
             yield row
+
+    def _watch_order(self, number: int, row: Any) -> None:
+        """Warn if a sample has another class than in an earlier pass; random transforms change only its inputs."""
+        if (known := _first_labels.setdefault(self, {})) is None or (label := _find_class(row)) is None:
+            return
+        if known.setdefault(number, label) != label:
+            _first_labels[self] = None
+            logger.warning(
+                "dataset %r: it has another order in each pass, so its partitions and held-out samples overlap. "
+                "Remove its shuffling, or give each client a pair (train, test) of its own streams.",
+                type(self.source).__name__,
+            )
+
+
+def _find_class(row: Any) -> int | None:
+    """Return the label of an item if it is a single whole number."""
+    if isinstance(row, Mapping):
+        label = row.get("label", row.get("labels"))
+    else:
+        label = row[-1] if isinstance(row, tuple | list) and row else None
+    label = label.item() if getattr(label, "shape", None) == () else label
+    return label if isinstance(label, int) else None
 
 
 def _length(source: Any) -> int:

@@ -161,10 +161,10 @@ def validated_shard(
     """
     held_out: Any = getattr(dataset_of(dataset), "held_out", None)
     found: Any = shard(dataset, partition, index, of, seed)
-    at = np.arange(index, len(held_out), of)
     if is_personal and partition != "iid":
-        at = match_held_out(dataset, partition, index, of, seed)
-    found.held_out = part_of(held_out, at)
+        found.held_out = match_held_out(dataset, partition, index, of, seed)
+    else:
+        found.held_out = part_of(held_out, np.arange(index, len(held_out), of))
     return cast(Dataset, found)
 
 
@@ -267,8 +267,11 @@ def _refer_to_partition(build: Build, share: rc.ElementSpec, test: rc.ElementSpe
     """
     if "partition" not in share.options:
         if build["partition"] != "iid":
-            text = "partition: %s has no effect, since each client has its own data. Give one dataset to partition it."
-            logger.warning(text, show(build["partition"]))
+            text = (
+                "partition: %s has no effect, since each client has its own data. Give one dataset to partition it%s."
+            )
+            is_pair = isinstance(build.data, tuple) and len(known_data(share) or ()) == 2
+            logger.warning(text, show(build["partition"]), "; of (train, test), give the second as test=" * is_pair)
         return share
     has_held_out = getattr(share.options.get("dataset"), "held_out", None) is not None
     if has_held_out and share.factory is shard and (test is None or build["test"] is not None):

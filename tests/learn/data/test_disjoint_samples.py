@@ -1,0 +1,59 @@
+"""Clients train and test on disjoint samples, whatever form the data have; otherwise the run warns."""
+
+from __future__ import annotations
+
+import random
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import IterableDataset, Subset, TensorDataset
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.learn import ArrayDataset, shard
+
+X, Y = torch.arange(400.0).reshape(200, 2) / 400, torch.arange(200) % 7
+
+
+class Stream(IterableDataset):
+    def __init__(self, shuffles):
+        self.shuffles = shuffles
+
+    def __iter__(self):
+        order = random.sample(range(200), 200) if self.shuffles else range(200)
+        return ((X[at] + torch.randn(2), Y[at]) for at in order)
+
+
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_a_stream_that_changes_its_order_is_reported(shuffles, caplog):
+    rc.run_sync(fedavg.app(nn.Linear(2, 7), Stream(shuffles), clients=2, rounds=2), engine="sim", seed=1)
+    assert ("another order in each pass" in caplog.text) == shuffles
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda order: [Subset(TensorDataset(X, Y), part.tolist()) for part in np.split(order, 2)],
+        lambda order: TensorDataset(X[order], Y[order]),
+        lambda order: ArrayDataset(X[order], Y[order]),
+    ],
+    ids=["subsets", "tensors", "arrays"],
+)
+def test_resume_warns_of_data_in_another_order(make, tmp_path, caplog):
+    for rounds, seed, is_changed in (1, 0, False), (2, 0, False), (3, 1, True):
+        data = make(np.random.default_rng(seed).permutation(200))
+        app = fedavg.app(nn.Linear(2, 7), data, clients=2, rounds=rounds)
+        rc.run_sync(app, engine="sim", seed=1, checkpoints=tmp_path, resume="last")
+        assert ("holds out other samples" in caplog.text) == is_changed
+
+
+@pytest.mark.parametrize("permute", [np.random.permutation, torch.randperm])
+def test_a_partition_function_may_use_global_generators(permute):
+    def split(data, clients, rng):
+        return np.array_split(np.asarray(permute(len(data))), clients)
+
+    # Each process has a copy of the dataset, and calls the function itself.
+    parts = [shard(ArrayDataset(np.arange(60), np.zeros(60, int)), split, index, 3, seed=4).x for index in range(3)]
+    assert sorted(np.concatenate(parts)) == list(range(60))
