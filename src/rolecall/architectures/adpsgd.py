@@ -77,6 +77,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     _sharing_element = "exchange_sharing"
     averaging = False
     _has_answered: bool | None = None  # None until it has accepted a request
+    _has_failed = False  # the last exchange; only a refusal is worth a pause
     _outdated: Tensors | None = None  # the model that a restart has restored
 
     mode: Mode = rc.option("both", "the side that the node takes")
@@ -165,7 +166,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
             if await self.averaged_with(self.neighbours.choice(self.state.asked)):
                 self.state.averaged += 1
                 return True
-            longest_s = (attempt + 1) * (anyio.current_time() - began_s)
+            longest_s = (attempt + 1) * (anyio.current_time() - began_s) * (not self._has_failed)
             await anyio.sleep(longest_s * self.rng("pause", self.state.asked).uniform(0, 2))
         return False
 
@@ -182,6 +183,7 @@ class ExchangeAggregator(SharingRole, PeerCaller):
             theirs: rc.Replies[Any] = await self.call_peers(
                 asked, self.state.asked, channel, mine, wait_for_transfers=True
             )
+            self._has_failed = not all(isinstance(error, rc.Refused) for error in theirs.failures.values())
             if not theirs:
                 return False
             async with self.changing:

@@ -267,11 +267,10 @@ def _refer_to_partition(build: Build, share: rc.ElementSpec, test: rc.ElementSpe
     """
     if "partition" not in share.options:
         if build["partition"] != "iid":
-            text = (
-                "partition: %s has no effect, since each client has its own data. Give one dataset to partition it%s."
-            )
-            is_pair = isinstance(build.data, tuple) and len(known_data(share) or ()) == 2
-            logger.warning(text, show(build["partition"]), "; of (train, test), give the second as test=" * is_pair)
+            text = "partition: %s has no effect, since each client has its own data. Give one dataset to partition it."
+            if isinstance(build.data, tuple) and len(known_data(share) or ()) == 2:
+                text += " If the two are (train, test), give the second as test=."
+            logger.warning(text, show(build["partition"]))
         return share
     has_held_out = getattr(share.options.get("dataset"), "held_out", None) is not None
     if has_held_out and share.factory is shard and (test is None or build["test"] is not None):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 import anyio
@@ -39,6 +39,10 @@ class BackgroundClientTester(rc.Extension, ClientTester, ParameterServer):
             self._under_test[round] = params
             earlier, self._latest_test = self._latest_test, anyio.Event()
             self.run_in_background(self._test_in_background, round, earlier, self._latest_test)
+
+    async def _prepare_testers(self, round: int) -> Collection[rc.RoleId]:
+        hung = self._late_testers & self.progress.excluded.keys()  # until one of their jobs succeeds
+        return {*hung, *await super()._prepare_testers(round)}
 
     async def _test_in_background(self, round: int, earlier: anyio.Event, done: anyio.Event) -> None:
         try:

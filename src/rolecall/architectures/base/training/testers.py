@@ -17,7 +17,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import warn_once
 from rolecall.architectures.base.tolerance import RoundHooks, answered
 from rolecall.architectures.base.training.trainers import GradientTrainer, LocalTester, TrainingReport, Worker
-from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.errors import CallerError, ConfigError, DeadlineExceeded
 from rolecall.core.groups import Within
 from rolecall.core.options import check_values
 from rolecall.core.scores import HELD_OUT, add_prefixed
@@ -122,6 +122,8 @@ class ClientTester(PeriodicTests):
     testers: rc.Group[LocalTester] = rc.many("trainers")
     test_limits: Within | None = rc.element(optional=True)
     """A quorum and deadline for tests that override those of the coordinator; see `limit_tests`."""
+    _late_testers: frozenset[rc.RoleId] = frozenset()
+    """The clients whose last test has missed the deadline."""
 
     async def select_testers(self) -> rc.Group[LocalTester]:
         """Return the clients that are asked to test."""
@@ -179,6 +181,8 @@ class ClientTester(PeriodicTests):
         limits = self._get_limits(testers)
         testers = testers.within(quorum=limits.quorum, deadline_s=limits.deadline_s)
         replies = await self.answers(testers.call(LocalTester.evaluate, params, round), round)
+        late = {who for who, error in replies.failures.items() if isinstance(error, DeadlineExceeded)}
+        self._late_testers = self._late_testers.difference(replies).union(late)
         tested = {who: score for who, score in replies.items() if score.samples}
         has_loss = any(math.isfinite(score.loss) for score in tested.values())  # some models measure none
         scores, odd = dict[rc.RoleId, Score](), dict[rc.RoleId, CallerError]()
