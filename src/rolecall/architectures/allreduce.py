@@ -269,14 +269,26 @@ class StepCoordinator(Tolerant):
     rounds: int = with_default(options.ROUNDS, 100)
     deadline_s: float | None = options.DEADLINE_S
 
+    _members_before_move: Collection[str] = ()
+
     @cached_property
     def _formation(self) -> _Formation:
+        if not tolerates_losses(self) and (before := self._members_before_move):
+            return _Formation(self.workers.only(who for who in self.workers if who in before), False, is_settled=True)
         return _Formation(self.workers, may_change=tolerates_losses(self))
+
+    def _pack_for_move(self) -> list[str] | None:
+        formation = self._formation
+        return list(map(str, formation.members)) if formation.is_settled and not formation.may_change else None
+
+    def _unpack_after_move(self, packed: list[str]) -> None:
+        self._members_before_move = packed
 
     @rc.task(resumable=True)
     async def run(self) -> None:
         formation = self._formation
-        formation.members = self.workers
+        if formation.may_change or not formation.is_settled:
+            formation.members = self.workers
         if formation.may_change:  # after a restart, the workers may be in other rounds than this role
             await self._reform()
         while self.state.round < await self.count_rounds():

@@ -125,6 +125,13 @@ class Role(Configurable, metaclass=ABCMeta):
     def restore(self, snapshot: Any) -> None:
         """Load the value that `snapshot` returned. This runs before `setup`."""
 
+    def _pack_for_move(self) -> Any:
+        """Return plain data that a move keeps but a checkpoint must not, such as the members of a running group."""
+        return None
+
+    def _unpack_after_move(self, packed: Any) -> None:
+        """Load the value of `_pack_for_move`, unless it was None. This runs before `setup`."""
+
     async def compute(self, function: Callable[[*Ts], T], *args: *Ts, cost: float | None = None) -> T:
         """Run a slow function, such as training, in a worker thread and return its result.
 

@@ -67,6 +67,10 @@ class SnapshotKeeper:
         """Return whether a snapshot of a role has been taken in this run."""
         return role in self._saved
 
+    def count_rounds(self, routine: str) -> int | None:
+        """Return the rounds of the run before the snapshot of a routine; None if it has none."""
+        return self._rounds.get(routine)
+
     def can_restore(self, role: RoleId) -> bool:
         """Return whether the state of a role at an earlier moment is known, which may be the one it starts with."""
         return role in self._saved or self._was_dormant(role)

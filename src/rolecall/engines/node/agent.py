@@ -533,11 +533,11 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
             self._node.gate.go_on(rounds, after_round)
 
     @service(allow="manager")
-    async def continue_counting(self, routine: str, rounds: int, limit: int) -> None:
+    async def continue_counting(self, routine: str, rounds: int, limit: int | None = None) -> None:
         """Let a restarted routine, which has begun so many rounds since the last checkpoint, wait for the next."""
         if self._node.gate is not None:
             self._node.gate.begun[routine] = rounds
-            self._node.gate.hold_at(limit)
+            self._node.gate.hold_at(self._node.gate.limit if limit is None else limit)
 
     @service(allow="manager")
     async def commit_move(self, role: RoleId, to: str) -> LeftRole:

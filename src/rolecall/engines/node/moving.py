@@ -38,7 +38,8 @@ class MovedState(msgspec.Struct, frozen=True):
     """All that moves with a role: its snapshot, and whether its main routine continues.
 
     `former` are the nodes that it has been on, `rounds` what its routines have begun since the last checkpoint,
-    and `hold_at` after how many they wait for the next.
+    which was after round `since`, and `hold_at` after how many they wait for the next. `packed` is the value of
+    `Role._pack_for_move`.
     """
 
     snapshot: ShippedValue
@@ -47,6 +48,8 @@ class MovedState(msgspec.Struct, frozen=True):
     rounds: dict[str, int]
     was_saved: bool = False
     hold_at: int = FOREVER
+    since: int | None = None
+    packed: Any = None
 
 
 class Waiting(msgspec.Struct, frozen=True):
@@ -157,8 +160,11 @@ class MovingAgent(NodeRole):
                 snapshot = shipment.add(taken, snapshot_type(type(instance.role)), f"{role}: state")
             await self._send(target, role, shipment)
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
-            rounds, hold_at = self._count_rounds(instance)
-            state = MovedState(snapshot, instance.main_goes_on, former, rounds, instance.was_saved, hold_at)
+            rounds, hold_at, since = self._count_rounds(instance)
+            packed = instance.role._pack_for_move()
+            state = MovedState(
+                snapshot, instance.main_goes_on, former, rounds, instance.was_saved, hold_at, since, packed
+            )
             await target.take_state(role, state)
         except BaseException:
             instance.stay()
@@ -308,19 +314,23 @@ class MovingAgent(NodeRole):
         instance.arrived, arrival.main_goes_on = True, state.main_goes_on
         instance.was_saved = state.was_saved
         self._former[role] = state.former
-        if self._node.gate is not None:
-            self._node.gate.begun.update(state.rounds)
-            if self._node.gate.limit == FOREVER:  # this node has joined since the last checkpoint
-                self._node.gate.hold_at(state.hold_at)
+        if state.packed is not None:
+            instance.role._unpack_after_move(state.packed)
+        # The counts are outdated if a checkpoint has been taken while they were in transit.
+        if (gate := self._node.gate) is not None and (gate.round or 0) <= (state.since or 0):
+            gate.begun.update(state.rounds)
+            if gate.limit == FOREVER and state.hold_at != FOREVER:  # this node has joined since the last checkpoint
+                gate.round = state.since
+                gate.hold_at(state.hold_at)
         self._node.arrive(instance)
 
-    def _count_rounds(self, instance: RoleInstance) -> tuple[dict[str, int], int]:
-        """Return the rounds that a role's routines have begun, and after how many they wait for a checkpoint."""
+    def _count_rounds(self, instance: RoleInstance) -> tuple[dict[str, int], int, int | None]:
+        """Return the `rounds`, `hold_at` and `since` of a role's `MovedState`."""
         if (gate := self._node.gate) is None:
-            return {}, FOREVER
+            return {}, FOREVER, None
         own = [routine for routine in (*gate.begun, *gate.started) if routine.startswith(f"{instance.id}.")]
         rounds = {routine: gate.begun[routine] for routine in own if routine in gate.begun}
-        return rounds, gate.limit if own or instance.main_goes_on else FOREVER
+        return rounds, gate.limit if own or instance.main_goes_on else FOREVER, gate.round
 
     async def _admit_names(self, role: RoleId, names: list[str]) -> None:
         """Raise `ConfigError` unless this node may import the classes and functions that a snapshot names."""

@@ -58,6 +58,13 @@ class AllReduceAggregator(rc.Role):
     _aborted: tuple[tuple[int, int], rc.RoleId, rc.RoleId] | None = None  # likewise, a lost member, and who lost it
     _partner: rc.RoleId | None = None  # of the last hop
 
+    def _pack_for_move(self) -> tuple[int, list[str]] | None:
+        ring = self._formed or getattr(self, "all", None)  # a member that has joined late is not in it
+        return None if ring is None else (self._formation, list(map(str, ring)))
+
+    def _unpack_after_move(self, packed: tuple[int, list[str]]) -> None:
+        self._formation, self._formed = packed[0], list(map(rc.RoleId, packed[1]))
+
     async def setup(self) -> None:
         self.all: rc.Group[AllReduceAggregator] | None = None
         self.lost: rc.RoleId | None = None
