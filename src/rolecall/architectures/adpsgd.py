@@ -166,8 +166,8 @@ class ExchangeAggregator(SharingRole, PeerCaller):
             if await self.averaged_with(self.neighbours.choice(self.state.asked)):
                 self.state.averaged += 1
                 return True
-            longest_s = (attempt + 1) * (anyio.current_time() - began_s) * (not self._has_failed)
-            await anyio.sleep(longest_s * self.rng("pause", self.state.asked).uniform(0, 2))
+            longest_s = (attempt + 1) * (anyio.current_time() - began_s)
+            await anyio.sleep(0 if self._has_failed else longest_s * self.rng("pause", self.state.asked).uniform(0, 2))
         return False
 
     async def averaged_with(self, neighbour: ExchangeAggregator) -> bool:

@@ -67,8 +67,7 @@ class AccumulatingWorker(PushWorker, takes="samples batch_size lr"):
                 self._reset(job.round)
             stale = len(self._batches)
             try:
-                if not stale or self._requested != job.round:  # a straggler may have been asked meanwhile
-                    await self._add_batch(params, job)
+                await self._add_batch(params, job)
                 while self._requested != job.round and self._summed < self.samples:
                     await self._add_batch(params, job)
             except BaseException:  # also the cancellation at a deadline
@@ -150,8 +149,7 @@ class ProactiveServer(BarrierServer, takes="rounds samples period_s lr quorum de
             await self._has_enough.wait()
         present = self.accumulators.only(worker for worker in workers if worker in self.accumulators)
         keep_training = self.workers_keep_training and round < self.rounds
-        deadline_s = self.deadline_s and self.deadline_s * (1 + keep_training)  # it then lasts into the next round
-        asked = present.within(quorum=0, deadline_s=deadline_s)  # a failure shows in the worker's job
+        asked = present.within(quorum=0, deadline_s=self.deadline_s)  # a failure shows in the worker's job
         await asked.call(AccumulatingWorker.request_push, round, keep_training)
 
 

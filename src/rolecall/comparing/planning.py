@@ -32,7 +32,7 @@ from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.options import declared_options
 from rolecall.core.randomness import is_packaged, seed_for
-from rolecall.learn import shard
+from rolecall.learn import dataset_of, shard
 
 logger = logging.getLogger(__name__)
 
@@ -265,8 +265,8 @@ def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
     if {"clients", "partition"} & set(built.refused) and not _is_partitioned(work.data):
         count, scheme = _value(offered, "clients", 10), _value(offered, "partition", "iid")
         data_seed = seed_for(seed, "element", "data")
-        has_held_out = getattr(work.data, "held_out", None) is not None
-        split: Any = partial(validated_shard, is_personal=True) if has_held_out else shard
+        held_out = None if isinstance(work.data, str) else getattr(dataset_of(work.data), "held_out", None)
+        split: Any = shard if held_out is None else partial(validated_shard, is_personal=True)
         parts = [split(work.data, scheme, index, count, data_seed) for index in range(count)]
         offered.pop("partition", None)
         built = call_builder(variant.contender, work.model, parts, offered)

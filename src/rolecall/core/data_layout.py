@@ -9,7 +9,6 @@ import msgspec
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-HELD_OUT: Final = "data.held_out"
 NEEDS_FITTED: Final = "needs_fitted"
 PREPROCESSING_FILE: Final = "preprocessing.json"
 
@@ -23,7 +22,8 @@ class DataLayout(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         certain: those of "feature" and "class" whose numbers certainly reach a model that all sites share.
         shape: that of one sample.
         unusual: the columns of a `SiteTable` whose values do not fit the preprocessing.
-        fingerprint: that of a tester's test data or a client's held-out data, which should stay the same.
+        fingerprint: that of the test data of a role that may be restarted on another node.
+        held_out: the fingerprint of the held-out samples in a client's `data`, if the run checks them on resume.
     """
 
     element: str
@@ -33,6 +33,7 @@ class DataLayout(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     shape: tuple[int, ...] | None = None
     unusual: tuple[str, ...] = ()
     fingerprint: str | None = None
+    held_out: str | None = None
 
 
 def needs_fitted(factory: F) -> F:

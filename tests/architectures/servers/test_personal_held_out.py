@@ -87,3 +87,9 @@ def test_all_contenders_train_on_all_that_is_not_held_out(others):
     first, wrapped, *_ = rc.compare([fedavg, wrap_fedavg, *others], MLP, data, **options).runs
     assert first.points[-1].samples == wrapped.points[-1].samples == len(data)
     assert first.points[-1].accuracy == wrapped.points[-1].accuracy
+
+
+@pytest.mark.parametrize("partition", ["sizes(10, 20, 30)", "quantity(0.1)", "iid"])
+def test_a_partition_that_ignores_classes_gives_equal_parts(partition):
+    parts = [validated_shard(make_numbered(), partition, index, 3, is_personal=True) for index in range(3)]
+    assert [len(part.held_out) for part in parts] == [100] * 3

@@ -105,3 +105,18 @@ def test_the_command_says_that_it_lacks_the_offloading_of_a_script():
     for flags, is_said in ([], True), (["--offload", "off"], False):
         result = CliRunner().invoke(command, ["run", "--resume", "first", *flags])
         assert (result.exit_code, "Give --offload" in result.output) == (0, is_said)
+
+
+class Broken(fedavg.Coordinator):
+    async def round(self, round, params):
+        raise RuntimeError("broken")
+
+
+def test_repeating_a_failed_resume_keeps_the_later_models():
+    run(2, lr=0.5)
+    shutil.copy("saved/last-checkpoint.safetensors", "saved/second.safetensors")
+    first = run(6, "last", lr=0.5)
+    for _ in range(2):
+        with pytest.raises(rc.errors.ApplicationFailed, match="broken"):
+            run(6, "saved/second.safetensors", coordinator=Broken)
+        assert rc.Tensors.load("saved/later/best-model.safetensors") == first.best

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 import rolecall as rc
-from rolecall.architectures import allreduce, dpsgd
+from rolecall.architectures import allreduce, dpsgd, fedavg
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 
 learn = pytest.importorskip("rolecall.learn")
@@ -92,10 +92,11 @@ class Counter(rc.Role):
 
 
 @pytest.mark.parametrize("policy", ["rerun", "reassign"])
-@pytest.mark.parametrize("failures", [[5], [1, 7], [6]])
-def test_checkpoints_have_the_right_round_after_a_main_routine_restarts(policy, failures, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("failures", "every"), [([5], 1), ([1, 7], 1), ([6], 1), ([4], 5)])
+def test_checkpoints_have_the_right_round_after_a_main_restarts(policy, failures, every, tmp_path, monkeypatch):
     monkeypatch.setattr(Counter, "failures", list(failures))
     app = rc.App(name="c", nodes={"a": rc.NodeSpec(), "spare": LATER}, roles={"a": {"c": rc.RoleSpec(Counter)}})
+    app = replace(app, recovery=replace(app.recovery, snapshot_every=every))
     rc.run_sync(app, engine="sim", on_failure=policy, checkpoints=tmp_path, checkpoint_every=3)
     assert read_checkpoint(tmp_path / "last-checkpoint.safetensors").round == 12
     again = rc.run_sync(
@@ -103,3 +104,35 @@ def test_checkpoints_have_the_right_round_after_a_main_routine_restarts(policy, 
     )
     assert [round for round, _ in again.curve("accuracy")] == list(range(1, 13))
     assert again.resumed_round == 9
+
+
+class FailsOnce(fedavg.Coordinator):
+    failures = []
+
+    async def round(self, round, params):
+        if round in self.failures:
+            self.failures.remove(round)
+            raise RuntimeError("once")
+        return await super().round(round, params)
+
+
+def test_a_reassigned_coordinator_keeps_its_count_when_it_moves_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(FailsOnce, "failures", [7])
+    options = {"clients": 3, "rounds": 20, "seed": 0, "devices": "edge", "coordinator": FailsOnce}
+    app = rc.expand(fedavg.app(learn.LogisticRegression, "digits", **options))
+    app, tested = replace(app, nodes={**app.nodes, "spare": LATER}), anyio.Event()
+
+    def observe(record):
+        if getattr(record, "values", {}).get("round") == 8:
+            tested.set()
+
+    def control(handle):
+        async def move():
+            await tested.wait()
+            await handle.node("spare").move(rc.RoleId("server/coordinator"), to="client1")
+
+        handle.observers.append(observe)
+        handle.tasks.append(move)
+
+    rc.run_sync(app, engine="sim", on_failure="reassign", on_control=control, checkpoints=tmp_path, checkpoint_every=5)
+    assert read_checkpoint(tmp_path / "last-checkpoint.safetensors").round == 20

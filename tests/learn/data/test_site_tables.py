@@ -242,7 +242,7 @@ def test_resume_warns_if_a_site_holds_out_other_rows(rows, caplog):
     def run(rounds, **options):
         caplog.clear()
         rc.run_sync(build(test=None, rounds=rounds), checkpoints="saved", **options)
-        return [message for message in caplog.messages if "holds out other samples" in message]
+        return [message for message in caplog.messages if "other samples are held out" in message]
 
     assert run(2) == run(3, resume="last") == []
     write_rows("client1.csv", rows)
@@ -259,12 +259,16 @@ def test_a_test_file_in_the_folder_of_a_site_is_reported(caplog):
     assert "client1/test.csv is read with the other files" in caplog.text
 
 
-def test_new_files_are_read_with_the_decimal_mark_of_the_training():
+def test_after_training_on_decimal_commas_a_point_in_a_new_file_is_ambiguous():
     Path("client1.csv").write_text("age\toutcome\n" + "".join(f"{at % 9 + 1}.250\t{at % 2}\n" for at in range(40)))
     table = declare(numeric={"age": (0, 1)}, categorical=(), columns=None, decimal=",")
     rc.run_sync(fedavg.app(Softmax, table, clients=1, rounds=1), checkpoints="saved")
     fitted = Preprocessing.load("saved")
-    assert fitted.transform("client1.csv")[0, 0] == fitted.read("client1.csv").x[0, 0] == 1250
+    for read in fitted.transform, fitted.read:
+        with pytest.raises(DataError, match="is ambiguous"):
+            read("client1.csv")
+    Path("new.csv").write_text("age,other\n1.250,0\n")
+    assert (fitted.transform("client1.csv", decimal=",")[0, 0], fitted.transform("new.csv")[0, 0]) == (1250, 1.25)
     assert fitted.transform("client1.csv", decimal=".")[0, 0] == fitted.transform([{"age": 1.25}])[0, 0] == 1.25
 
 
@@ -275,5 +279,5 @@ def test_frames_and_both_file_formats_spell_dates_and_float32_alike():
     frame.to_parquet("new.parquet")
     categories = {"wave": ["2024-01-01"], "dose": ["0.1", "0.3"]}
     fitted = Preprocessing(label="y", numeric={}, categorical=categories, classes=["a", "b"])
-    for rows in "new.csv", "new.parquet", frame:
+    for rows in "new.csv", "new.parquet", frame, frame.assign(photo=[b"\xff", None]):
         assert fitted.transform(rows).tolist() == [[1, 1, 0], [0, 0, 1]]

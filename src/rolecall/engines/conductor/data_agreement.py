@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from functools import cached_property
-from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from rolecall.core.data_layout import HELD_OUT, NEEDS_FITTED, DataLayout
+from rolecall.core.data_layout import NEEDS_FITTED, DataLayout
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.dropouts import Dropouts
@@ -36,7 +34,6 @@ class DataAgreement:
         self.fitted: str | None = None
         self._known: dict[DataLayout, tuple[RoleId, DataLayout]] = {}
         self._tested: dict[RoleId, DataLayout] = {}
-        self._held_out: dict[RoleId, str] = {}
         self._folders: dict[str, tuple[dict[str, int], bool]] = {}
         self._warned: set[str] = set()
 
@@ -103,7 +100,7 @@ class DataAgreement:
     async def compare_nodes(self, found: Mapping[str, Mapping[str, Sequence[DataLayout]]]) -> None:
         """Compare the nodes that the run starts with. In a conflict, required nodes prevail, and then the majority."""
         optional = {
-            node: frozenset((each.features, each.classes) for each in chain(*roles.values()) if _has_form(each))
+            node: frozenset((each.features, each.classes) for layouts in roles.values() for each in layouts)
             for node, roles in found.items()
             if self._dropouts.is_optional(node)
         }
@@ -118,33 +115,22 @@ class DataAgreement:
 
     def compare(self, found: Mapping[str, Sequence[DataLayout]]) -> None:
         """Raise `ConfigError` if the data of these roles conflict with those seen so far; warn of other differences."""
-        held_out: dict[RoleId, str] = {}
         for role in map(RoleId, sorted(found)):
             for layout in found[role]:
                 if layout.unusual and not layout.element.endswith(".held_out"):
                     text = f"most values in the columns {list(layout.unusual)} do not fit the preprocessing"
                     self._warn(f"{role} ({layout.element}): {text}. Check their units, spelling and gaps.")
-                if not _has_form(layout):
-                    held_out[role] = str(layout.fingerprint)
-                    continue
                 if layout.fingerprint is not None:
                     self._tested[role] = layout
-                self._add(role, replace(layout, unusual=(), fingerprint=None))
-        if held_out and not self._is_protected:
-            self._compare_held_out(held_out)
-
-    @cached_property
-    def _is_protected(self) -> bool:
-        """Whether the checkpoints must have nothing that is computed from the samples of a single client."""
-        return any(has_protection(self._run.app, name) for name in ("secure", "privacy"))
+                self._add(role, replace(layout, unusual=(), fingerprint=None, held_out=None))
+        self._compare_held_out({RoleId(role): each.held_out for role in found for each in found[role] if each.held_out})
 
     def _compare_held_out(self, now: Mapping[RoleId, str]) -> None:
         """Warn of roles that hold out other samples than before a resume, or than before they joined again."""
-        checkpoints = self._run.checkpoints
-        before = self._held_out if checkpoints is None else checkpoints.held_out
-        if changed := [role for role in now if before.get(role, now[role]) != now[role]]:
+        before = {} if self._run.checkpoints is None else self._run.checkpoints.held_out
+        if changed := sorted(role for role in now if before.get(role, now[role]) != now[role]):
             risk = "The model may have been trained on them, which inflates the test results"
-            self._warn(f"{list_some(changed)} holds out other samples than before, since its data changed. {risk}.")
+            self._warn(f"the data of {list_some(changed)} have changed, so other samples are held out. {risk}.")
         before.update(now)
 
     def _add(self, role: RoleId, layout: DataLayout) -> None:
@@ -171,11 +157,6 @@ class DataAgreement:
 
     def _warn(self, text: str) -> None:
         self._run.warn_once("data", text)
-
-
-def _has_form(layout: DataLayout) -> bool:
-    """Return whether a layout describes columns and classes; that of `describe_held_out` has only a fingerprint."""
-    return layout.element != HELD_OUT or layout.fingerprint is None
 
 
 def _layout_of(legend: Mapping[str, Mapping[str, int]]) -> DataLayout:

@@ -166,10 +166,10 @@ class Routines:
         if is_lagging and self._checkpointer is not None:  # or the rounds that it skips would count as new ones
             await self._members.ask(node, Agent.go_on, FOREVER, self._checkpointer.round)
         for role in mains:  # one that continues from its snapshot also continues its count
-            rounds = self.snapshots.count_rounds(f"{role}.main")
+            rounds = self.snapshots.get_saved_round(f"{role}.main")
             is_counted = role in self._run.lockstep_mains and not can_catch_up(self._run, role)
             if rounds is not None and is_counted and self._checkpointer is not None:
-                begun = max(0, rounds - self._checkpointer.round)
+                begun = rounds - self._checkpointer.round
                 await self._members.ask(node, Agent.continue_counting, f"{role}.main", begun)
         _ = self._members.agent(node)
         self._run.more(len(mains))

@@ -32,6 +32,7 @@ from rolecall.engines.node.reports import DeployRequest
 from rolecall.engines.recovery.checkpoints import Checkpoints
 from rolecall.engines.recovery.policies import FailurePolicies
 from rolecall.engines.recovery.repeats import RepeatedMetrics
+from rolecall.engines.targets import has_protection
 from rolecall.observe.events import printable
 from rolecall.runtime.hosting.context import facts_of
 from rolecall.runtime.hosting.role_host import ResolvedRole
@@ -188,6 +189,11 @@ class RunState:
         if self.is_script and level in ("warning", "error"):
             logger.log(logging.getLevelNamesMapping()[level.upper()], "%s: %s", source, printable(text))
 
+    @cached_property
+    def _checks_held_out(self) -> bool:
+        is_saved = self.checkpoints is not None
+        return is_saved and not any(has_protection(self.app, name) for name in ("secure", "privacy"))
+
     def warn_once(self, source: str, text: str) -> None:
         """Log a warning, unless it has been logged before."""
         if text not in self._warned:
@@ -230,6 +236,7 @@ class RunState:
             is_asynchronous=self.is_asynchronous,
             may_work_ahead=self.may_work_ahead and not self.policies.any_restarts,
             outdated_round=self.outdated_round,
+            checks_held_out=self._checks_held_out,
             snapshot_every=self.app.recovery.snapshot_every if self.policies.any_restarts else None,
             trace="off" if self.cache.trace is None else self.cache.trace.level,
         )

@@ -67,7 +67,7 @@ class SnapshotKeeper:
         """Return whether a snapshot of a role has been taken in this run."""
         return role in self._saved
 
-    def count_rounds(self, routine: str) -> int | None:
+    def get_saved_round(self, routine: str) -> int | None:
         """Return the rounds of the run before the snapshot of a routine; None if it has none."""
         return self._rounds.get(routine)
 

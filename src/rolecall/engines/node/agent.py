@@ -61,7 +61,7 @@ from rolecall.engines.node.reports import (
 from rolecall.engines.node.restarting import RoutineProgress, RoutineTimes, reset_state, start_together
 from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.engines.node.saving import RoleStates, list_roles
-from rolecall.engines.node.site_data import DataAgent, describe_data, describe_held_out, describe_new_data
+from rolecall.engines.node.site_data import DataAgent, describe_data, describe_new_data
 from rolecall.engines.node.tracing import start_tracing, stop_tracing
 from rolecall.engines.node.transfers import TransferAgent, set_link_limits
 from rolecall.engines.placement.monitor import MonitoredNode
@@ -415,7 +415,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         await self._heard()
         await self._all_reported()
         ready = (instance for instance in roles if instance.status is Status.READY)
-        return {str(each.id): found for each in ready if (found := describe_data(each) + describe_held_out(each))}
+        return {str(each.id): found for each in ready if (found := describe_data(each, is_starting=True))}
 
     @service(allow="manager")
     async def start_mains(self, roles: list[RoleId] | None = None) -> None:

@@ -79,10 +79,10 @@ class MoveProgress(msgspec.Struct, frozen=True):
 
 
 class _Arrival:
-    """A role that comes from the node `source`."""
+    """A role that comes from the node `source`; the last checkpoint before its move was after round `since`."""
 
-    def __init__(self, source: str) -> None:
-        self.source = source
+    def __init__(self, source: str, since: int | None) -> None:
+        self.source, self.since = source, since
         self.instance: RoleInstance | None = None
         self.parts = SegmentCollector()
         self.main_goes_on = False
@@ -160,7 +160,7 @@ class MovingAgent(NodeRole):
                 snapshot = shipment.add(taken, snapshot_type(type(instance.role)), f"{role}: state")
             await self._send(target, role, shipment)
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
-            rounds, hold_at, since = self._count_rounds(instance)
+            rounds, hold_at, since = self._read_gate(instance)
             packed = instance.role._pack_for_move()
             state = MovedState(
                 snapshot, instance.main_goes_on, former, rounds, instance.was_saved, hold_at, since, packed
@@ -278,7 +278,7 @@ class MovingAgent(NodeRole):
     async def expect_role(self, role: RoleId, source: str) -> None:
         """Take a role from another node when that hands it over."""
         self._audit("expect", role=role, source=source)
-        self._arrivals[role] = _Arrival(source)
+        self._arrivals[role] = _Arrival(source, None if self._node.gate is None else self._node.gate.round)
 
     @service(concurrent=True)
     async def prepare_role(self, role: RoleId, spec: RoleSpec, relationships: dict[str, Target]) -> None:
@@ -317,14 +317,14 @@ class MovingAgent(NodeRole):
         if state.packed is not None:
             instance.role._unpack_after_move(state.packed)
         # The counts are outdated if a checkpoint has been taken while they were in transit.
-        if (gate := self._node.gate) is not None and (gate.round or 0) <= (state.since or 0):
+        if (gate := self._node.gate) is not None and gate.round in (arrival.since, state.since):
             gate.begun.update(state.rounds)
             if gate.limit == FOREVER and state.hold_at != FOREVER:  # this node has joined since the last checkpoint
-                gate.round = state.since
+                gate.round = state.since if gate.round is None else gate.round
                 gate.hold_at(state.hold_at)
         self._node.arrive(instance)
 
-    def _count_rounds(self, instance: RoleInstance) -> tuple[dict[str, int], int, int | None]:
+    def _read_gate(self, instance: RoleInstance) -> tuple[dict[str, int], int, int | None]:
         """Return the `rounds`, `hold_at` and `since` of a role's `MovedState`."""
         if (gate := self._node.gate) is None:
             return {}, FOREVER, None

@@ -266,14 +266,19 @@ class Output:
         shown = f"{node}: {text}".ljust(len(before))
         if not whole:
             _unfinished[stream] = shown
-        # A line that only grew is continued: in a file, a carriage return would not erase its beginning.
-        written = (shown[len(before) :] if shown.startswith(before) else f"\r{shown}") + ("\n" if whole else "")
         with contextlib.suppress(OSError, ValueError):  # nobody reads any more, which must not end the node
+            # In a file, a line that only grew is continued: a carriage return would not erase its beginning.
+            is_continued = not before or (shown.startswith(before) and not _is_terminal(stream))
+            written = (shown[len(before) :] if is_continued else f"\r{shown}") + ("\n" if whole else "")
             context_of(node).run(_write, stream, written)
 
 
 _unfinished: Final[dict[str, str]] = {}
 """The line that stands unfinished on a standard stream, whichever node began it."""
+
+
+def _is_terminal(stream: str) -> bool:
+    return bool(getattr(getattr(sys, stream), "isatty", bool)())  # a replacement may have only `write` and `flush`
 
 
 def _write(stream: str, text: str) -> None:

@@ -65,6 +65,8 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     may_work_ahead: bool = False
     outdated_round: int = 0
     """Up to this round, the scores that early stopping has counted are of other test data."""
+    checks_held_out: bool = False
+    """Whether checkpoints get fingerprints of the clients' held-out data; never under `secure=` or `privacy=`."""
     trace: TraceLevel = "off"
     is_late: bool = False
     """Whether the node joins while others work; none of its roles is dormant then, so that errors fail the join."""

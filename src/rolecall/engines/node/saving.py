@@ -49,6 +49,7 @@ class RoleStates:
         started = frozenset(call.call for call in calls(app))
         limit = request.hold_at
         self._node.cache.takes_snapshots = limit is not None or request.snapshot_every is not None
+        self._node.cache.checks_held_out = request.checks_held_out
         self.best = BestModels(
             {call.role for call in calls(app)} | ({app.model} if app.model else set()),
             read_main_metric(app),

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rolecall.app.node_role import NodeRole
 from rolecall.core.channels import service
-from rolecall.core.data_layout import HELD_OUT, DataLayout
+from rolecall.core.data_layout import DataLayout
 from rolecall.core.disclosure import disclose
 from rolecall.core.errors import ConfigError, ElementError
 from rolecall.core.ids import RoleId
@@ -49,38 +49,34 @@ def _summarize(elements: list[tuple[str, Any]]) -> list[bytes]:
     return [msgspec.json.encode(summarize_files(table, path)) for path, table in list_training_tables(elements).items()]
 
 
-def describe_data(instance: RoleInstance) -> list[DataLayout]:
-    """Return the layouts of the datasets that a role has loaded."""
+def describe_data(instance: RoleInstance, *, is_starting: bool = False) -> list[DataLayout]:
+    """Return the layouts of the datasets that a role has loaded; as its node `is_starting`, also their `held_out`."""
     held = vars(instance.role)
     names = [name for name in instance.declared.elements if name.endswith("data") and held.get(name) is not None]
     if not names or "rolecall.learn" not in sys.modules:  # other applications need not pay for importing it
         return []
-    from rolecall.learn.data.layouts import describe_element
+    from rolecall.learn.data.layouts import describe_element, fingerprint_held_out
 
     found = []
     for name in names:
         source = instance.hosting.elements.get(name)
         is_own = source is None or not is_packaged(source.make)
-        found += describe_element(name, held[name], held.get("model"), is_own=is_own)
-    if "data" in names or get_site_policy().is_private:
-        return found
-    tested = {"test_data": _take_fingerprint(held.get("test_data"))}
-    return [replace(each, fingerprint=tested.get(each.element)) for each in found]
+        layouts = describe_element(name, held[name], held.get("model"), is_own=is_own)
+        if name == "test_data" and "data" not in names and not get_site_policy().is_private:
+            has_one = callable(getattr(type(held[name]), "fingerprint", None))
+            layouts[0] = replace(layouts[0], fingerprint=str(held[name].fingerprint()) if has_one else None)
+        if name == "data" and is_starting and _may_tell_held_out(instance):
+            layouts[0] = replace(layouts[0], held_out=fingerprint_held_out(held[name]))
+        found += layouts
+    return found
 
 
-def describe_held_out(instance: RoleInstance) -> list[DataLayout]:
-    """Return the fingerprint of a client's held-out data; the first partition of a dataset stands for all."""
+def _may_tell_held_out(instance: RoleInstance) -> bool:
+    """Return whether the run and the site allow it. The first partition of a dataset stands for all."""
     policy, source = get_site_policy(), instance.hosting.elements.get("data")
-    if source is None or policy.is_private or policy.requires_protection:
-        return []
-    if "partition" in source.options and source.options.get("index"):
-        return []
-    fingerprint = _take_fingerprint(getattr(vars(instance.role).get("data"), "held_out", None))
-    return [] if fingerprint is None else [DataLayout(element=HELD_OUT, fingerprint=fingerprint)]
-
-
-def _take_fingerprint(data: Any) -> str | None:
-    return str(data.fingerprint()) if callable(getattr(type(data), "fingerprint", None)) else None
+    if policy.is_private or policy.requires_protection or not instance.node.cache.checks_held_out:
+        return False
+    return source is None or "partition" not in source.options or not source.options.get("index")
 
 
 def describe_new_data(instance: RoleInstance) -> list[DataLayout]:

@@ -8,6 +8,7 @@
 | `best-model.safetensors`      | those of the best tested round, whether or not it has a checkpoint           |
 
 A run that fails adds `failed-checkpoint.safetensors`: the states in the middle of the round that has failed.
+One that resumes from an earlier round keeps the files that it replaces in `later`.
 
 Each takes the place of the one before when it is whole. The first of a run that begins anew moves those of another run
 to a directory beside them, `earlier`, so that none is lost where somebody forgot to resume. Only the last such
@@ -16,6 +17,7 @@ directory is kept; one with another name stays.
 
 from __future__ import annotations
 
+import filecmp
 import logging
 import os
 import re
@@ -130,7 +132,9 @@ class Checkpoints:
         """Before the first write, keep the files of the rounds that this run abandons in the directory `later`."""
         if self._replaces_later:
             (later := self.directory / "later").mkdir(exist_ok=True)
-            for name in CHECKPOINT_FILES:
+            kept, last = later / LAST_CHECKPOINT, self.directory / LAST_CHECKPOINT
+            is_kept = kept.exists() and filecmp.cmp(kept, last)  # by an attempt that may have replaced the models
+            for name in () if is_kept else CHECKPOINT_FILES:
                 (later / name).unlink(missing_ok=True)
                 _keep(self.directory / name, later / name)
             logger.warning("checkpoints: those of the rounds that this run replaces are now in %s", later)
@@ -256,6 +260,10 @@ class Checkpoints:
             resumed = source.name if source.name in CHECKPOINT_FILES else LAST_CHECKPOINT
             beside = map(source.with_name, (*_MODEL.values(), _CHECKPOINT.format("best")))
             files = {file.name: file for file in beside if file.exists()} | {resumed: source}
+            if self._has_later_best:
+                best = _CHECKPOINT.format("best")
+                files = {name: file for name, file in files.items() if name not in (best, _MODEL["best"])}
+                files |= {best: source} if self._is_source_best else {}
         if (ledger := self.ledger.export(scratch)) is not None:
             files |= {ledger.name: ledger, ACCOUNT_FILE: self.directory / ACCOUNT_FILE}
         return resumed, files
@@ -551,6 +559,8 @@ def _data_of(deployed: Deployment) -> dict[RoleId, str]:
         if "data" in hosting.elements:
             options = {**hosting.elements["data"].options, "seed": deployed.app.seed}
             options = {name: value for name, value in options.items() if name not in ("fitted", "is_personal")}
+            if callable(options.get("partition")):  # before version 0.4, the script's global generators decided
+                options["partition"] = "function, seeded by the run"
             found[hosting.id] = ", ".join(f"{name} {_in_short(value)}" for name, value in options.items())
     if has_protection(deployed.app, "secure"):  # which hides the sample counts
         return {role: _drop_sizes(data) for role, data in found.items()}

@@ -9,10 +9,10 @@ import numpy as np
 
 from rolecall.core.data_layout import DataLayout
 from rolecall.learn.data.classes import Numbering, have_conflict, numberings_of
-from rolecall.learn.data.dataset import ArrayDataset
+from rolecall.learn.data.dataset import ArrayDataset, to_numpy
 from rolecall.learn.data.hugging import is_hugging
 from rolecall.learn.data.items import ItemDataset, is_of_torch
-from rolecall.learn.data.table_names import find_name, fold_name
+from rolecall.learn.data.table_names import MIN_COUNT, find_name, fold_name
 
 
 class Conflict(NamedTuple):
@@ -29,6 +29,25 @@ def describe_element(name: str, data: Any, model: Any, *, is_own: bool) -> list[
         inner = {"held_out": data.held_out, **getattr(data, "test_sets", {})}
         parts |= {f"{name}.{key}": part for key, part in inner.items() if part is not None}
     return [_describe(key, part, model, is_own) for key, part in parts.items()]
+
+
+def fingerprint_held_out(data: Any) -> str | None:
+    """Return a hash that changes with the held-out samples of a dataset; None if it could reveal a few of them.
+
+    Of torch datasets it covers only what is known without reading items: positions, and the labels of tensors.
+    """
+    held_out = getattr(data, "held_out", None)
+    if not isinstance(held_out, ArrayDataset | ItemDataset) or len(held_out) < MIN_COUNT:
+        return None
+    if isinstance(held_out, ArrayDataset):
+        return held_out.fingerprint()
+    items, at = held_out.items, held_out.indices
+    while is_of_torch(items, "Subset"):
+        items, at = items.dataset, to_numpy(items.indices, np.int64)[at]
+    at = at[:: max(1, len(at) // 16)]
+    is_plain = is_of_torch(items, "TensorDataset") and type(items).__name__ == "TensorDataset"
+    labels = to_numpy(items.tensors[-1][at.tolist()]) if is_plain else at
+    return f"{len(held_out)} {ArrayDataset(at, labels, 0).fingerprint()}"
 
 
 def _describe(name: str, data: Any, model: Any, is_own: bool) -> DataLayout:

@@ -7,6 +7,7 @@ import math
 import os
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
@@ -19,7 +20,7 @@ from rolecall.core.elements import copies_only
 from rolecall.core.errors import ConfigError, DataError, nearest
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels, is_regression
 from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
-from rolecall.learn.data.partitioning import Partition, feature_noise, find_group_column, own_partition, unsorted_parts
+from rolecall.learn.data.partitioning import Partition, feature_noise, list_groupings, own_partition, unsorted_parts
 from rolecall.learn.data.sources import (
     ENVIRONMENT,
     cifar10,
@@ -114,6 +115,7 @@ def forget() -> None:
     """Let go of all data sets read so far: the next `load` reads the files again."""
     _read.clear()
     _partitioned.cache_clear()
+    _find_counterparts.cache_clear()
 
 
 def _count_shard_bytes(dataset: Any = None, partition: Any = "iid", of: Any = 1, **_: Any) -> int | None:
@@ -174,46 +176,56 @@ test_set.__test__ = False  # type: ignore[attr-defined]  # pytest would run it w
 def match_held_out(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int) -> Dataset:
     """Return the samples of a dataset's `held_out` that resemble the `shard` of a client.
 
-    Each sample goes to the client that has its counterpart: a training sample of the same class, or the same user.
+    Each goes to the client that has its counterpart: a training sample of the same class, or the same user. If the
+    partition goes by neither, the parts are equal.
     """
     whole = _plain(dataset)
     held_out = _plain(dataset_of(dataset).held_out)  # type: ignore[attr-defined]
-    counterparts = _find_counterparts(ref(whole), ref(held_out), partition if isinstance(partition, str) else None)
-    at = np.flatnonzero(np.isin(counterparts, _shares(whole, partition, of, seed)[index]))
+    at = np.arange(index, len(held_out), of)
+    if groupings := list_groupings(partition):
+        counterparts = _find_counterparts(ref(whole), ref(held_out), groupings, callable(partition))
+        if counterparts is not None:
+            at = np.flatnonzero(np.isin(counterparts, _shares(whole, partition, of, seed)[index]))
     return feature_noise(part_of(held_out, at), partition, index, of, seed + 1)
 
 
 @lru_cache(maxsize=8)
-def _find_counterparts(whole: ref[Any], held_out: ref[Any], scheme: str | None) -> Indices:
+def _find_counterparts(
+    whole: ref[Any], held_out: ref[Any], groupings: tuple[tuple[str | None, ...], ...], is_guess: bool
+) -> Indices | None:
     """Return a training sample for each held-out one, evenly spread over its group, or over all if it has none.
 
-    Without a `scheme`, a function has split the data, perhaps by class or by user; the last group that fits decides.
+    The result is None if the datasets have no group in common.
     """
 
     def spread(among: Indices, count: int) -> Indices:
         return among[(2 * np.arange(count) + 1) * len(among) // (2 * count)]
 
     train, test = cast(Dataset, whole()), cast(Dataset, held_out())
-    found = spread(np.arange(len(train)), len(test))
-    column = None if scheme is None else find_group_column(scheme)
-    for columns in ([""], ["users"], ["users", ""]) if scheme is None else [[column]] if column is not None else []:
-        trained, tested = (_group_samples(data, columns) for data in (train, test))
-        if column and not tested:
-            text = "partition %r: the held_out has no column %r, so clients are tested on other clients' samples."
-            logger.warning(text, scheme, column)
+    found, is_matched = spread(np.arange(len(train)), len(test)), False
+    for columns in groupings:
+        trained, tested = (_group_samples(data, columns, is_guess) for data in (train, test))
+        if not tested and not is_guess:
+            text = "partition: the held_out has no column %r, so clients are tested on other clients' samples."
+            logger.warning(text, columns[0] or "labels")
         for group in trained.keys() & tested.keys():
-            found[tested[group]] = spread(np.array(trained[group]), len(tested[group]))
-    return found
+            found[tested[group]], is_matched = spread(np.array(trained[group]), len(tested[group])), True
+    return found if is_matched else None
 
 
-def _group_samples(data: Any, columns: Sequence[str]) -> dict[tuple[Any, ...], list[int]]:
-    """Return the positions of the samples by their values in some columns, where "" is the class."""
-    keys, is_array = list[list[Any]](), isinstance(data, ArrayDataset)
+def _group_samples(data: Any, columns: Sequence[str | None], is_guess: bool) -> dict[tuple[Any, ...], list[int]]:
+    """Return the positions of the samples by their values in some columns. For a guess, no labels are read."""
+    keys = list[list[Any]]()
     for column in columns:
-        if column:
-            values = _find_column(data, column) if is_array else data.named(column)
-        else:
-            values = class_labels(data.y if is_array else data.partition_labels)
+        values = None
+        with suppress(ValueError):  # such as sequences of unequal lengths
+            if isinstance(data, ArrayDataset):
+                values = data.y if column is None else _find_column(data, column)
+            elif column is not None:
+                values = data.named(column)
+            else:
+                values = data.find_stored_labels() if is_guess else data.partition_labels
+            values = class_labels(values) if column is None and values is not None else values
         if values is None or np.size(values) != len(data):
             return {}
         keys.append(np.ravel(values).tolist())

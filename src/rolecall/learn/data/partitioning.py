@@ -66,13 +66,15 @@ def unsorted_parts(
     return _SCHEMES[name](where, arguments, labels, parts, rng)
 
 
-def find_group_column(scheme: str) -> str | None:
-    """Return the column by which a scheme sorts samples: its name, "" for the labels, or None if there is none."""
+def list_groupings(scheme: Partition) -> tuple[tuple[str | None, ...], ...]:
+    """Return the sets of columns by which a scheme may sort samples, the most specific last; None is the class."""
+    if not isinstance(scheme, str):
+        return (None,), ("users",), ("users", None)
     name, arguments = _parsed(f"partition {scheme!r}", scheme)
     key, equals, column = map(str.strip, (arguments or [""])[-1].partition("="))
     if name == "users":
-        return key or "users"
-    return None if name not in _BY_LABEL else column if equals and key == "label" else ""
+        return ((key or "users",),)
+    return ((column if equals and key == "label" else None,),) if name in _BY_LABEL else ()
 
 
 def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: int, seed: int) -> list[Indices]:

@@ -42,7 +42,8 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         categorical: the categories of each categorical column, each of which is one input.
         classes: the name of each class, by its number; empty for a regression.
         missing: as for `SiteTable`.
-        decimal: the decimal mark that the table was given, which is the default for new files.
+        decimal: the decimal mark that the table was given. After ",", a file with values such as 1.250 must name
+            its own.
     """
 
     label: str
@@ -73,13 +74,11 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             DataError: a column is absent, or a number is malformed. Rows are never dropped, so a missing value is an
                 error too, unless `missing` is "fill".
         """
-        if isinstance(rows, str | os.PathLike):
-            return _encode_rows(self, data_path(rows), {"decimal": self.decimal, **options})
-        return _encode_rows(self, rows, options)
+        return _encode_rows(self, data_path(rows) if isinstance(rows, str | os.PathLike) else rows, options)
 
     def read(self, files: str | os.PathLike[str], **options: Any) -> ArrayDataset:
         """Return the labeled rows of a file, folder or pattern, as a site reads them; see `transform`."""
-        return _encode_files(self, data_path(files), {"decimal": self.decimal, **options})
+        return _encode_files(self, data_path(files), options)
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write a JSON file."""
@@ -129,7 +128,8 @@ def _encode_files(fitted: Preprocessing, place: Path, options: Mapping[str, Any]
 
     xs, ys, unusual = [], [], list[str]()
     paths = find_tables(place, None)
-    for path in find_test_files(paths):
+    tests = find_test_files(paths)
+    for path in tests if len(tests) < len(paths) else ():
         logger.warning("%s is read with the other files of %s. If it is their test file, move it.", path, place)
     for path in paths:
         columns = TableColumns(path, fitted, options, has_label=True)

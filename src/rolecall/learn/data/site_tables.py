@@ -170,7 +170,7 @@ def read_site_table(name: str, label: str, *, fitted: str | None = None, **optio
     The run provides `fitted`. Elements named `test_data` or `validation_data` do not contribute statistics.
     """
     table = SiteTable(name, label, **options)
-    return parse_fitted(fitted).read(_locate(table), **{"decimal": None, **table.options})
+    return parse_fitted(fitted).read(_locate(table), **table.options)
 
 
 def _table_of(source: Any) -> SiteTable:

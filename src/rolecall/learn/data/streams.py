@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 
@@ -20,8 +20,9 @@ WINDOW: Final = 256
 _MOST: Final = 10_000_000
 _END: Final = object()
 _WATCHED: Final = 32
-_first_labels: Final = WeakKeyDictionary["SampleStream", dict[int, int] | None]()
-"""The labels that the first samples of a part had in its first pass; None once another pass has differed."""
+_first_labels: Final = WeakKeyDictionary["SampleStream", dict[int, int]]()
+"""The labels that the first samples of a part had in its first pass."""
+_reported: Final = WeakValueDictionary[int, Any]()
 
 logger = logging.getLogger(__name__)
 
@@ -82,13 +83,13 @@ class SampleStream:
 
     def _watch_order(self, number: int, row: Any) -> None:
         """Warn if a sample has another class than in an earlier pass; random transforms change only its inputs."""
-        if (known := _first_labels.setdefault(self, {})) is None or (label := _find_class(row)) is None:
+        if id(self.source) in _reported or (label := _find_class(row)) is None:
             return
-        if known.setdefault(number, label) != label:
-            _first_labels[self] = None
+        if _first_labels.setdefault(self, {}).setdefault(number, label) != label:
+            _reported[id(self.source)] = self.source
             logger.warning(
-                "dataset %r: it has another order in each pass, so its partitions and held-out samples overlap. "
-                "Remove its shuffling, or give each client a pair (train, test) of its own streams.",
+                "dataset %r: its labels differ between passes. If it shuffles itself, its partitions and held-out "
+                "samples overlap; remove the shuffling, or give each client a pair (train, test) of its own streams.",
                 type(self.source).__name__,
             )
 

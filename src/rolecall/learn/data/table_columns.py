@@ -34,7 +34,8 @@ class TableColumns:
         self.table: TableFile = read_file(source, names[0], options) if is_file else make_table(source, options)
         self._spelled = {name: self.table.require(name) for name in names}
         numeric = [self._spelled[name] for name in (*spec.numeric, *(label if spec.classes == [] else ()))]
-        self._decimal = options.decimal or find_decimal(self.table, numeric)
+        may_group = is_file and getattr(spec, "decimal", None) == "," and self.table.separator != ","
+        self._decimal = options.decimal or find_decimal(self.table, numeric, may_group=may_group)
         if has_label and numeric:
             listed = [value for values in (spec.classes, *spec.categorical.values()) for value in values or ()]
             remove_totals(self.table, numeric, self._decimal, listed)

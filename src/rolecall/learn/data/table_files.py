@@ -157,7 +157,7 @@ def read_file(path: Path, label: str, options: TableOptions | None, default_name
 def make_table(rows: Any, options: TableOptions) -> TableFile:
     """Return a `DataFrame` or a list of dicts as a table of text, so that it is read as its CSV file would be."""
     if hasattr(rows, "notna") and hasattr(rows, "columns"):
-        rows = rows.astype(str).astype(object).where(rows.notna(), None).to_dict("records")
+        rows = rows.apply(_spell_column).astype(object).where(rows.notna(), None).to_dict("records")
     if not isinstance(rows, Sequence) or not rows or not all(isinstance(row, Mapping) for row in rows):
         raise DataError("rows", "there is no row to read", "Give a file, a DataFrame, or a list of dicts")
     table = TableFile(Path("rows"), options)
@@ -165,6 +165,12 @@ def make_table(rows: Any, options: TableOptions) -> TableFile:
         cells = ["" if row.get(name) is None else str(row[name]).strip(_PADDING) for row in rows]
         table.columns[str(name)] = pa.array(cells, pa.string())
     return table
+
+
+def _spell_column(column: Any) -> Any:
+    """Return a column of a `DataFrame` as objects; dates and short floats as text, since Python spells them longer."""
+    is_longer = column.dtype.kind == "M" or str(column.dtype).lower() in ("float16", "float32")
+    return (column.astype(str) if is_longer else column).astype(object)
 
 
 def _suggest_column(name: str, names: Sequence[str], has_header: bool) -> str:

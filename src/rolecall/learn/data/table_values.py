@@ -19,10 +19,13 @@ _GROUP_MARKS: Final = {".": "[, '\xa0\u202f\u2019]", ",": "[. '\xa0\u202f\u2019]
 """What may stand between thousands, by decimal mark."""
 
 
-def find_decimal(table: TableFile, names: Sequence[str]) -> str:
-    """Return the decimal mark of some columns; raise `DataError` where a value could be read in two ways."""
+def find_decimal(table: TableFile, names: Sequence[str], *, may_group: bool = False) -> str:
+    """Return the decimal mark of some columns; raise `DataError` where a value could be read in two ways.
+
+    With `may_group`, points may mark thousands also in a file without commas or semicolons.
+    """
     texts = {name: table.columns[name] for name in names if pa.types.is_string(table.columns[name].type)}
-    if table.separator != ";" and not any(_contains(each, ",") for each in texts.values()):
+    if not may_group and table.separator != ";" and not any(_contains(each, ",") for each in texts.values()):
         return "."
     certain: dict[str, tuple[int, str]] = {}  # by mark, the first value in which it can only be the decimal mark
     unclear: dict[str, tuple[int, str]] = {}  # the same for values such as 1,234

@@ -88,6 +88,8 @@ class RunCache:
         """The trace records of these nodes, if the run is traced."""
         self.takes_snapshots = False
         """Whether the run takes snapshots, so that it pays to record what elements are when they are built."""
+        self.checks_held_out = False
+        """See `DeployRequest.checks_held_out`."""
         self.fitted: str | None = None
         """The preprocessing of the run's tables, as JSON; see `needs_fitted`."""
         self.check_data: Callable[[Any], None] | None = None

@@ -161,7 +161,7 @@ def validated_shard(
     """
     held_out: Any = getattr(dataset_of(dataset), "held_out", None)
     found: Any = shard(dataset, partition, index, of, seed)
-    if is_personal and partition != "iid":
+    if is_personal:
         found.held_out = match_held_out(dataset, partition, index, of, seed)
     else:
         found.held_out = part_of(held_out, np.arange(index, len(held_out), of))
