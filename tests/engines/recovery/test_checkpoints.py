@@ -113,6 +113,7 @@ def test_what_has_ended_goes_on_with_more_rounds_from_the_last_or_the_best(tmp_p
         "best-checkpoint.safetensors",
         "best-model.safetensors",
         "last-checkpoint.safetensors",
+        "later",
         "model.safetensors",
     ]
 
