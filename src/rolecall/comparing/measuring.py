@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from rolecall.app.importing import reference
 from rolecall.app.resolution import deployment
 from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import App, ElementSpec
@@ -118,7 +119,7 @@ def _is_ready_made(source: ElementSource) -> bool:
 
 def hold_out_everywhere(app: App) -> tuple[App, dict[RoleId, Dataset]]:
     """Return an expanded application whose clients all hold data out, as personal architectures do, and those data."""
-    partitions = [form for each in (shard, validated_shard) for form in (each, f"{each.__module__}:{each.__name__}")]
+    partitions = (shard, validated_shard, reference(shard), reference(validated_shard))
 
     def change(slot: str, spec: ElementSpec) -> ElementSpec:
         if slot != "data":

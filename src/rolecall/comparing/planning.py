@@ -265,9 +265,9 @@ def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
     if {"clients", "partition"} & set(built.refused) and not _is_partitioned(work.data):
         count, scheme = _value(offered, "clients", 10), _value(offered, "partition", "iid")
         data_seed = seed_for(seed, "element", "data")
-        held_out = None if isinstance(work.data, str) else getattr(dataset_of(work.data), "held_out", None)
-        split: Any = shard if held_out is None else partial(validated_shard, is_personal=True)
-        parts = [split(work.data, scheme, index, count, data_seed) for index in range(count)]
+        data = work.data if isinstance(work.data, str) else dataset_of(work.data)  # once, so it is partitioned once
+        split: Any = shard if getattr(data, "held_out", None) is None else partial(validated_shard, is_personal=True)
+        parts = [split(data, scheme, index, count, data_seed) for index in range(count)]
         offered.pop("partition", None)
         built = call_builder(variant.contender, work.model, parts, offered)
     applied_here = ("clients", "partition", "devices", "network", "server_network")

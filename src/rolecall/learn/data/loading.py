@@ -214,7 +214,7 @@ def _find_counterparts(
 
 
 def _group_samples(data: Any, columns: Sequence[str | None], is_guess: bool) -> dict[tuple[Any, ...], list[int]]:
-    """Return the positions of the samples by their values in some columns. For a guess, no labels are read."""
+    """Return the positions of the samples by their values in some columns. A guess uses only stored labels."""
     keys = list[list[Any]]()
     for column in columns:
         values = None

@@ -56,8 +56,7 @@ def unsorted_parts(
     name, arguments = _parsed(where, scheme)
     _require_enough(where, len(labels), parts)  # type: ignore[arg-type]  # an array, or a column that is read if need be
     rng = np.random.default_rng([seed % 2**64, parts])
-    key, equals, column = map(str.strip, (arguments or [""])[-1].partition("="))
-    if equals and key == "label":
+    if (column := _find_label_column(arguments)) is not None:
         labels, arguments = _read_label_column(where, name, column, labels, users), arguments[:-1]
     elif is_regression and name in _BY_LABEL:
         raise ConfigError(where, "it needs class labels, but the table is a regression", hint=_WITHOUT_CLASSES)
@@ -71,10 +70,15 @@ def list_groupings(scheme: Partition) -> tuple[tuple[str | None, ...], ...]:
     if not isinstance(scheme, str):
         return (None,), ("users",), ("users", None)
     name, arguments = _parsed(f"partition {scheme!r}", scheme)
-    key, equals, column = map(str.strip, (arguments or [""])[-1].partition("="))
     if name == "users":
-        return ((key or "users",),)
-    return ((column if equals and key == "label" else None,),) if name in _BY_LABEL else ()
+        return ((arguments[0] if arguments else "users",),)
+    return ((_find_label_column(arguments),),) if name in _BY_LABEL else ()
+
+
+def _find_label_column(arguments: list[str]) -> str | None:
+    """Return the column that a scheme names with a last argument `label=`."""
+    key, equals, column = map(str.strip, (arguments or [""])[-1].partition("="))
+    return column if equals and key == "label" else None
 
 
 def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: int, seed: int) -> list[Indices]:
