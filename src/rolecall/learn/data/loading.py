@@ -7,20 +7,19 @@ import math
 import os
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, cast, overload
+from typing import Any, Literal, TypeAlias, overload
 from weakref import ref
 
 import numpy as np
 
 from rolecall.core.elements import copies_only
 from rolecall.core.errors import ConfigError, DataError, nearest
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels, is_regression
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, is_regression
 from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
-from rolecall.learn.data.partitioning import Partition, feature_noise, list_groupings, own_partition, unsorted_parts
+from rolecall.learn.data.partitioning import Partition, feature_noise, own_partition, unsorted_parts
 from rolecall.learn.data.sources import (
     ENVIRONMENT,
     cifar10,
@@ -115,7 +114,6 @@ def forget() -> None:
     """Let go of all data sets read so far: the next `load` reads the files again."""
     _read.clear()
     _partitioned.cache_clear()
-    _find_counterparts.cache_clear()
 
 
 def _count_shard_bytes(dataset: Any = None, partition: Any = "iid", of: Any = 1, **_: Any) -> int | None:
@@ -155,8 +153,8 @@ def shard(
     """
     if not 0 <= index < of:
         raise ConfigError("shard", f"index is {index}, of is {of}", hint="The index runs from 0 to of - 1")
-    whole = load(dataset, "train", data_dir) if isinstance(dataset, str) else _plain(dataset)
-    indices = _shares(whole, partition, of, seed)[index]
+    whole = load(dataset, "train", data_dir) if isinstance(dataset, str) else as_plain_dataset(dataset)
+    indices = partition_indices(whole, partition, of, seed)[index]
     found: Dataset = part_of(whole, indices if callable(partition) else np.sort(indices))
     return feature_noise(found, partition, index, of, seed)
 
@@ -167,75 +165,14 @@ def test_set(dataset: str | ArrayDataset, *, data_dir: DataDir = ...) -> ArrayDa
 def test_set(dataset: AnyDataset, *, data_dir: DataDir = ...) -> Dataset: ...
 def test_set(dataset: str | AnyDataset, *, data_dir: DataDir = None) -> Dataset:
     """Return the test split of a named dataset; any other dataset is converted to a `Dataset`."""
-    return load(dataset, "test", data_dir) if isinstance(dataset, str) else _plain(dataset)
+    return load(dataset, "test", data_dir) if isinstance(dataset, str) else as_plain_dataset(dataset)
 
 
 test_set.__test__ = False  # type: ignore[attr-defined]  # pytest would run it where a test imports it
 
 
-def match_held_out(dataset: AnyDataset, partition: Partition, index: int, of: int, seed: int) -> Dataset:
-    """Return the samples of a dataset's `held_out` that resemble the `shard` of a client.
-
-    Each goes to the client that has its counterpart: a training sample of the same class, or the same user. If the
-    partition goes by neither, the parts are equal.
-    """
-    whole = _plain(dataset)
-    held_out = _plain(dataset_of(dataset).held_out)  # type: ignore[attr-defined]
-    at = np.arange(index, len(held_out), of)
-    if groupings := list_groupings(partition):
-        counterparts = _find_counterparts(ref(whole), ref(held_out), groupings, callable(partition))
-        if counterparts is not None:
-            at = np.flatnonzero(np.isin(counterparts, _shares(whole, partition, of, seed)[index]))
-    return feature_noise(part_of(held_out, at), partition, index, of, seed + 1)
-
-
-@lru_cache(maxsize=8)
-def _find_counterparts(
-    whole: ref[Any], held_out: ref[Any], groupings: tuple[tuple[str | None, ...], ...], is_guess: bool
-) -> Indices | None:
-    """Return a training sample for each held-out one, evenly spread over its group, or over all if it has none.
-
-    The result is None if the datasets have no group in common.
-    """
-
-    def spread(among: Indices, count: int) -> Indices:
-        return among[(2 * np.arange(count) + 1) * len(among) // (2 * count)]
-
-    train, test = cast(Dataset, whole()), cast(Dataset, held_out())
-    found, is_matched = spread(np.arange(len(train)), len(test)), False
-    for columns in groupings:
-        trained, tested = (_group_samples(data, columns, is_guess) for data in (train, test))
-        if not tested and not is_guess:
-            text = "partition: the held_out has no column %r, so clients are tested on other clients' samples."
-            logger.warning(text, columns[0] or "labels")
-        for group in trained.keys() & tested.keys():
-            found[tested[group]], is_matched = spread(np.array(trained[group]), len(tested[group])), True
-    return found if is_matched else None
-
-
-def _group_samples(data: Any, columns: Sequence[str | None], is_guess: bool) -> dict[tuple[Any, ...], list[int]]:
-    """Return the positions of the samples by their values in some columns. A guess uses only stored labels."""
-    keys = list[list[Any]]()
-    for column in columns:
-        values = None
-        with suppress(ValueError):  # such as sequences of unequal lengths
-            if isinstance(data, ArrayDataset):
-                values = data.y if column is None else _find_column(data, column)
-            elif column is not None:
-                values = data.named(column)
-            else:
-                values = data.find_stored_labels() if is_guess else data.partition_labels
-            values = class_labels(values) if column is None and values is not None else values
-        if values is None or np.size(values) != len(data):
-            return {}
-        keys.append(np.ravel(values).tolist())
-    groups: dict[tuple[Any, ...], list[int]] = {}
-    for at, key in enumerate(zip(*keys, strict=True)):
-        groups.setdefault(key, []).append(at)
-    return groups
-
-
-def _shares(whole: ArrayDataset | ItemDataset, scheme: Partition, parts: int, seed: int) -> Sequence[Indices]:
+def partition_indices(whole: ArrayDataset | ItemDataset, scheme: Partition, parts: int, seed: int) -> Sequence[Indices]:
+    """Return the indices of each part; the last partitions are cached."""
     return _partitioned(ref(whole), ref(scheme) if type(scheme).__weakrefoffset__ else scheme, parts, seed)
 
 
@@ -247,11 +184,11 @@ def _partitioned(data: ref[Any], given: Any, parts: int, seed: int) -> Sequence[
     if callable(scheme):
         return own_partition(scheme, whole, parts, seed)
     if isinstance(whole, ArrayDataset):
-        return unsorted_parts(scheme, whole.y, parts, seed, partial(_find_column, whole), is_regression(whole))
+        return unsorted_parts(scheme, whole.y, parts, seed, partial(find_column, whole), is_regression(whole))
     return unsorted_parts(scheme, whole.partition_labels, parts, seed, whole.named)
 
 
-def _find_column(data: ArrayDataset, name: str) -> Any:
+def find_column(data: ArrayDataset, name: str) -> Any:
     """Return the users, or a feature of a table; None if there is none, or if `mapped` may have moved it."""
     if name == "users":
         return data.users
@@ -259,7 +196,8 @@ def _find_column(data: ArrayDataset, name: str) -> Any:
     return None if at is None or "feature" in data.legend.get("mapped", {}) else data.x[:, at]
 
 
-def _plain(dataset: object) -> ArrayDataset | ItemDataset:
+def as_plain_dataset(dataset: object) -> ArrayDataset | ItemDataset:
+    """Return any dataset as one of the two kinds that can be partitioned."""
     found = dataset_of(dataset)
     if isinstance(found, ArrayDataset | ItemDataset):
         return found

@@ -36,8 +36,8 @@ from rolecall.learn import (
 )
 from rolecall.learn.adapters.keras_model import KerasModel, adopt_keras_model, is_keras_model
 from rolecall.learn.data.classes import align_data, name_test_sets, read_site
+from rolecall.learn.data.held_out import match_held_out
 from rolecall.learn.data.items import dataset_of, loader_batch_size
-from rolecall.learn.data.loading import match_held_out
 from rolecall.learn.data.site_tables import parse_fitted
 from rolecall.learn.data.tables import pool_single_table
 from rolecall.learn.data.views import part_of
