@@ -251,6 +251,14 @@ def test_resume_warns_if_a_site_holds_out_other_rows(rows, caplog):
     assert run(5, resume="last") == []
 
 
+def test_many_files_of_a_site_that_are_all_named_like_tests_are_not_reported(caplog):
+    Path("client1").mkdir()
+    for name in "test", *(f"test_{number}" for number in range(11)):
+        write_rows(f"client1/{name}.csv", make_rows(4))
+    rc.run_sync(build(declare(path="$node"), clients=1))
+    assert "is read with the other files" not in caplog.text
+
+
 def test_a_test_file_in_the_folder_of_a_site_is_reported(caplog):
     Path("client1").mkdir()
     write_rows("client1/train.csv", ROWS[0])

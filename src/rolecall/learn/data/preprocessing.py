@@ -129,7 +129,7 @@ def _encode_files(fitted: Preprocessing, place: Path, options: Mapping[str, Any]
     xs, ys, unusual = [], [], list[str]()
     paths = find_tables(place, None)
     tests = find_test_files(paths)
-    for path in tests if len(tests) < len(paths) else ():
+    for path in tests[:10] if len(tests) < len(paths) else ():
         logger.warning("%s is read with the other files of %s. If it is their test file, move it.", path, place)
     for path in paths:
         columns = TableColumns(path, fitted, options, has_label=True)

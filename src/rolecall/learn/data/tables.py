@@ -154,7 +154,7 @@ def read_tables(
 
     test_path = None if test is None else data_path(test)
     paths = find_tables(files, test_path)
-    for path in find_test_files(paths):
+    for path in find_test_files(paths)[:10]:
         logger.warning("%s is trained on. If it is the test file, give it as test= or move it elsewhere.", path)
     sites = read_sites(paths, test_path, options)
     return Tables(sites.data, sites.features, sites.classes, sites.test)
@@ -246,14 +246,14 @@ def _as_pattern(path: Path) -> str:
 
 
 def find_test_files(paths: Sequence[Path]) -> list[Path]:
-    """Return at most ten files whose name or folder sets them apart from the others as test data."""
+    """Return the files whose name or folder sets them apart from the others as test data."""
     shared = set.intersection(*(set(path.absolute().parent.parts) for path in paths))
     names = (" ".join(part for part in path.absolute().parts if part not in shared) for path in paths)
     words = (re.sub(r"[\W\d_]+|(?<=[a-z])(?=[A-Z])", " ", name).lower() for name in names)
     found = [path for path, each in zip(paths, words, strict=True) if _TEST_NAME.search(each)]
     is_any_plain = any(_TEST_NAME.fullmatch(path.name.lower().partition(".")[0]) for path in found)
     if len(found) < len(paths) or (is_any_plain and len({path.name for path in found}) > 1):  # else as in blood_test_1
-        return found[:10]
+        return found
     return []
 
 
