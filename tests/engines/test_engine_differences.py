@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import dpsgd, fedavg
 from rolecall.learn import LogisticRegression, Transform
 from rolecall.learn.pytorch.notices import forget_warnings
 
@@ -93,3 +93,16 @@ def test_tensors_and_numpy_numbers_in_an_update_become_floats():
     local, simulated = (rc.run_sync(app, engine=engine, seed=1) for engine in ("local", "sim"))
     assert local.digest == simulated.digest
     assert simulated.last("train_half") == 0.5
+
+
+@pytest.mark.parametrize("node", ["node1", "node2", "node3", "node4"])
+def test_all_neighbours_learn_of_a_visible_crash_at_once_as_from_a_conductor(node):
+    app = dpsgd.app(LogisticRegression, "digits", clients=4, rounds=8, seed=0, devices="edge", network="wifi")
+
+    async def main():
+        async with rc.simulation(app, on_failure="continue", heartbeat_timeout_s=1000) as sim:
+            sim.at(sim.time_s + 0.25).crash(node, how="reset")  # a neighbour that it has dialled cannot dial back
+            return await sim.finished(), sim.time_s
+
+    history, time_s = rc.simulate(main, seed=0)
+    assert list(history.lost_nodes) == [node] and history.last("round") == 8 and time_s < 10

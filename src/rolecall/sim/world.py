@@ -318,13 +318,15 @@ class World:
         """Tell those whom it concerns that this incarnation of a node is lost, half a round trip from now."""
         self._announce(name, self._disconnect, self.node(name), why)
 
-    def announce_crash(self, name: str, after_s: float) -> None:
-        """Tell the nodes without a link to a node that is about to crash, which would never find out by themselves."""
-        self.loop.at(self.loop.now_s() + after_s, None, self._announce, name, self._forget, self.node(name))
+    def announce_crash(self, name: str, how: CutKind) -> None:
+        """Announce a node's coming crash to the nodes that would notice it later than a conductor, or never."""
+        after_s = 0 if how == "reset" else self.limits.heartbeat_timeout_s
+        self.loop.at(self.loop.now_s() + after_s, None, self._announce, name, self._forget, self.node(name), how)
 
-    def _forget(self, other: SimulatedNode, lost: SimulatedNode) -> None:
+    def _forget(self, other: SimulatedNode, lost: SimulatedNode, how: CutKind) -> None:
         link = other.links.manager.link_to(lost.name)
-        if link is None or not link.confirmed:
+        # After a reset, only the side that dials learns that nothing listens any more.
+        if link is None or not link.confirmed or (how == "reset" and link.dialled is None):
             self._disconnect(other, lost, "its node has crashed")
 
     def _disconnect(self, other: SimulatedNode, lost: SimulatedNode, why: str) -> None:

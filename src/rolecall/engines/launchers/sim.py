@@ -276,7 +276,7 @@ class WorldEngine(LocalEngine):
     def _notice(self, fault: Fault) -> None:
         """Do what a conductor would that had links to the nodes."""
         if isinstance(fault, Crash):
-            self.world.announce_crash(fault.node, 0 if fault.how == "reset" else self.world.limits.heartbeat_timeout_s)
+            self.world.announce_crash(fault.node, fault.how)
         elif isinstance(fault, Pause):
             self._watch_pause(fault)
         elif self._partitions is not None:
