@@ -48,8 +48,7 @@ SMOKE_TESTS = (
     "tests/wire/transport/test_tls.py",
 )
 """The tests that depend most on the version and the build of Python."""
-PORTABILITY_OPTIONS = ("--numprocesses=logical", "--dist=loadfile", "--timeout=120")
-"""The timeout is long because, in a new environment, the first test that imports a library also compiles it."""
+PORTABILITY_OPTIONS = ("--numprocesses=logical", "--dist=loadfile")
 GPU_TESTS = (
     "tests/gpu",
     "tests/learn/pytorch",

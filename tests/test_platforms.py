@@ -17,7 +17,7 @@ from safetensors.numpy import save_file
 import rolecall as rc
 from rolecall.wire.transport.identity import has_ended
 
-pytestmark = [pytest.mark.without_torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.without_torch
 
 ROOT = Path(__file__).parents[1]
 REMOVE = """

@@ -15,7 +15,6 @@ pytestmark = pytest.mark.integration
 VERIFY = ("-m", "pyright", "--verifytypes", "rolecall", "--ignoreexternal", "--outputjson")
 
 
-@pytest.mark.timeout(120)
 def test_no_public_name_is_of_unknown_type(tmp_path: Path) -> None:
     python = Path(sys.executable)
     path = os.pathsep.join([str(python.parent), os.environ["PATH"]])  # pyright asks the first python it finds

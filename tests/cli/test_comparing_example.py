@@ -15,7 +15,6 @@ HERE = Path(__file__).parents[2] / "examples" / "comparing"
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_the_command_of_its_page_shows_what_it_says(
     rolecall: Rolecall, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

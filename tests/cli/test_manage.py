@@ -471,7 +471,6 @@ def test_a_run_on_nodes_is_controlled_at_either_end(
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_a_large_run_is_found_and_its_dormant_nodes_stay_closed(
     rolecall: Rolecall, tmp_path: Path, monkeypatch
 ) -> None:

@@ -17,7 +17,6 @@ FILES = ["README.md", "app.py", "data.py", "model.py", "pytest.ini", "roles.py",
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(180)
 @pytest.mark.may_block("it waits for another process")
 @pytest.mark.parametrize(("like", "library"), ALL_PROJECTS if SOAK else SOME_PROJECTS)
 def test_a_new_project_passes_its_own_tests(rolecall, tmp_path, monkeypatch, like, library):
@@ -80,7 +79,6 @@ def test_an_unknown_kind_names_the_known_ones(rolecall, tmp_path):
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(180)
 @pytest.mark.may_block("it waits for another process")
 def test_seeds_change_the_initial_weights_and_clipping_spares_statistics(rolecall, tmp_path):
     pytest.importorskip("torch")

@@ -13,7 +13,6 @@ HERE = Path(__file__).parents[2] / "examples" / "own-codec"
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_the_command_of_its_page_shows_what_it_says(rolecall, tmp_path, monkeypatch):
     for package in ("torch", "sklearn", "matplotlib"):
         pytest.importorskip(package)

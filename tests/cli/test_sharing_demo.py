@@ -10,7 +10,6 @@ from tests.conftest import SOAK
 NAMES = [*METHODS, "half", "quantize", "qsgd", "sign"]
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("engine", ["sim", "processes"] if SOAK else ["sim"])
 @pytest.mark.parametrize("name", NAMES if SOAK else ["jwins"])
 def test_the_demo_learns(rolecall, tmp_path, name, engine):

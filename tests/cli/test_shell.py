@@ -10,7 +10,7 @@ from rolecall.control.registry import entries
 
 from .test_manage import _state, adding, state  # noqa: F401 - fixtures
 
-pytestmark = [pytest.mark.usefixtures("adding"), pytest.mark.timeout(120)]
+pytestmark = pytest.mark.usefixtures("adding")
 
 
 @pytest.fixture

@@ -39,7 +39,6 @@ def until(condition):
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_the_commands_reach_a_run_that_a_script_started(rolecall, script):
     def ask(*words):
         done = rolecall(*words, "--format", "jsonl")

@@ -9,7 +9,7 @@ import pytest
 
 from tests.dashboard.scenes import request, write_fedavg
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(180), pytest.mark.may_block("it waits for another process")]
+pytestmark = [pytest.mark.integration, pytest.mark.may_block("it waits for another process")]
 ROLECALL = [sys.executable, "-P", "-m", "rolecall"]  # as the installed command, which does not search the directory
 
 

@@ -40,7 +40,6 @@ def replay_line(output: str) -> list[str]:
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("plant", FOUND_BY if os.environ.get("ROLECALL_SOAK") else list(FOUND_BY)[:IN_CI])
 def test_a_planted_fault_is_found_and_replayed(plant: str) -> None:
     test, seed = FOUND_BY[plant]

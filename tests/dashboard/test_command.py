@@ -32,7 +32,6 @@ STRANGERS = [
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_only_the_page_with_the_token_reads_or_steers_a_live_run(tmp_path):
     move = json.dumps({"role": "server/aggregator", "to": "spare"})
     with LiveRun(write_fedavg(tmp_path, rounds=100_000, sample_s=0.0005)) as run:
@@ -57,7 +56,6 @@ def test_only_the_page_with_the_token_reads_or_steers_a_live_run(tmp_path):
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_a_dashboard_that_nobody_opened_ends_with_its_run(tmp_path):
     with LiveRun(write_fedavg(tmp_path), "--engine=sim") as run:
         assert run.process.wait(60) == 0
@@ -73,7 +71,6 @@ def test_without_the_token_only_the_files_of_the_page_are_served(simulated):
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_the_command_shows_the_newest_run_and_ends_on_ctrl_c(tmp_path):
     for name in ("20250102-000000-new", "20250101-000000-old"):
         (tmp_path / "runs" / name).mkdir(parents=True)
@@ -111,7 +108,6 @@ def test_without_aiohttp_the_extra_is_named_before_a_run_starts(tmp_path, capsys
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_a_finished_run_is_served_without_importing_the_runtime(simulated):
     command = [sys.executable, "-X", "importtime", "-m", "rolecall", "dashboard", simulated]
     with TemporaryFile() as imports, subprocess.Popen(command, stdout=subprocess.PIPE, stderr=imports) as process:

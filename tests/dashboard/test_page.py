@@ -15,7 +15,7 @@ from rolecall.architectures import dpsgd, fedavg
 from rolecall.learn import MLP
 from tests.dashboard.scenes import CHROMIUM, ROOT, LiveRun, append_metrics, launch_browser, request, serve, write_fedavg
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.integration
 
 RELEASED = [ROOT / "tests" / "released" / release / "run" for release in ("c2b6e31", "ccf39ca")]
 # Returns the labels of a drawing that cover one another or leave it. Boxes would not do for rotated labels, so points

@@ -15,7 +15,6 @@ from tests.dashboard.scenes import ROOT, request
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.timeout(120)
 def test_the_wheel_has_the_page_and_the_templates(tmp_path):
     if not os.environ.get("CI"):
         pytest.importorskip("hatchling")

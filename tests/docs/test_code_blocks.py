@@ -192,7 +192,6 @@ def mark_page(page):
     return pytest.param(page, id=str(page.relative_to(ROOT)), marks=marks)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", [mark_page(page) for page in PAGES])
 def test_blocks_run(page: Path, surrounding: Path, reaping: None) -> None:
     run_page(page, page.read_text(), surrounding)

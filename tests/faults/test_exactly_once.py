@@ -56,7 +56,6 @@ def sizes_of(generator: random.Random, count: int) -> list[int]:
 
 
 @pytest.mark.parametrize("seed", [1])
-@pytest.mark.timeout(120)
 async def test_calls_of_mixed_size_over_a_link_that_is_cut(cluster, count, seed) -> None:
     calls, cuts = count(1_000, 20_000), count(20, 200)
     generator = random.Random(seed)

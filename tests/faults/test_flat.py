@@ -65,7 +65,6 @@ def objects() -> int:
 
 
 @pytest.mark.every_loop
-@pytest.mark.timeout(120)
 async def test_nothing_grows(cluster, count) -> None:
     messages = count(20_000, 1_000_000)
     process = psutil.Process()

@@ -49,7 +49,6 @@ def stock(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.timeout(60)
 async def test_a_client_written_by_the_documentation_is_a_peer(cluster, stock: Path) -> None:
     from .conftest import SECRET
 

@@ -146,7 +146,6 @@ async def rave(c: Any, address: str, seed: int) -> int:
     return said
 
 
-@pytest.mark.timeout(120)
 async def test_frames(cluster, count, until, caplog: pytest.LogCaptureFixture) -> None:
     frames, said, seed = count(4_000, 100_000), 0, 0
     process = psutil.Process()
@@ -176,7 +175,6 @@ async def test_frames(cluster, count, until, caplog: pytest.LogCaptureFixture) -
     assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
-@pytest.mark.timeout(120)
 async def test_hellos(cluster, count, until, caplog: pytest.LogCaptureFixture) -> None:
     hellos = count(500, 20_000)
     caplog.set_level(logging.INFO, logger="rolecall.wire")

@@ -83,7 +83,6 @@ async def process() -> AsyncIterator[tuple[asyncio.subprocess.Process, str]]:
         await child.communicate()
 
 
-@pytest.mark.timeout(120)
 async def test_all_that_is_under_way_ends_when_the_process_is_killed(cluster, count, until) -> None:
     generator = random.Random(0)
     async with process():  # what is opened once, such as the watcher of children
@@ -116,7 +115,6 @@ def mapped() -> int:
     return Path("/proc/self/maps").read_text().count("memfd:rolecall")
 
 
-@pytest.mark.timeout(120)
 async def test_memory_shared_with_a_process_that_is_killed_is_free_again(cluster, count, until) -> None:
     generator = random.Random(1)
     models = [rc.Tensors({"w": np.full(size, size)}) for size in (40_000, 150_000, 600_000)]

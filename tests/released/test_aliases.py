@@ -74,7 +74,6 @@ def test_an_old_error_name_catches_todays_error():
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_a_script_shows_the_warning_with_its_own_line_and_current_names_load_no_adapter(tmp_path):
     script = tmp_path / "script.py"
     script.write_text(

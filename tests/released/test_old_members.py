@@ -17,7 +17,7 @@ from rolecall.architectures import adpsgd, base, etree, fedavg, fedsgd, hfl, wag
 
 torch = pytest.importorskip("torch")
 
-pytestmark = [pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning"), pytest.mark.timeout(120)]
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning")
 
 X = np.random.default_rng(0).normal(size=(64, 3)).astype(np.float32)
 DATA = learn.ArrayDataset(X, (X[:, 0] > 0).astype(np.int64))

@@ -13,7 +13,6 @@ pytest.importorskip("sklearn")
 RESULTS = json.loads((Path(__file__).parent / "c2b6e31" / "old_programs.json").read_text())
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning")
 @pytest.mark.parametrize("name", RESULTS)
 def test_a_program_gives_its_old_result(name, beside):

@@ -50,7 +50,6 @@ def serve(monkeypatch):
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("secret", [b"s" * 32, None], ids=["secret", "no secret"])
 async def test_a_client_generated_from_the_old_proto_uses_every_route(compiled, serve, secret):
     async with serve(secret) as (handle, address):

@@ -22,7 +22,7 @@ RUNS = sorted(HERE.glob("*/run"))
 CHECKPOINTS = sorted(path.parent for path in HERE.glob("*/checkpoints/*/last-checkpoint.safetensors"))
 ASYNCHRONOUS = ("adpsgd", "gossip", "wagma", "ssp", "fedbuff")  # their results depend on timing
 
-pytestmark = [pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning"), pytest.mark.timeout(120)]
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning")
 
 
 def name_of(path):

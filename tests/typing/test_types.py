@@ -31,8 +31,6 @@ MARKS = {"mypy": re.compile(r"# type: ignore\[(.+?)\]"), "pyright": re.compile(r
 
 Reports: TypeAlias = dict[tuple[str, int], set[str]]  # what is reported, by file and line
 
-pytestmark = pytest.mark.timeout(300)
-
 
 def mypy(files: list[Path]) -> Reports:
     """Run mypy as the project does; return the codes of its errors."""

@@ -233,7 +233,6 @@ def test_a_client_that_fails_costs_the_others_nothing(caplog: pytest.LogCaptureF
     assert {message.split()[0] for message in caplog.messages if "failed in round" in message} == {"client4/trainer"}
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("engine", ["sim", "processes"])
 def test_other_engines_learn_the_same(engine: str) -> None:
     single, stacked = (

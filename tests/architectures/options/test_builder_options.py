@@ -270,7 +270,6 @@ def test_every_option_has_a_case(name):
 
 
 @pytest.mark.sample(3)
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_every_option_takes_effect(name):
     options = list_options(name)

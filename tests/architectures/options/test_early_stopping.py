@@ -95,7 +95,6 @@ def test_asynchronous_nodes_all_stop_soon(name):
     assert len(last_rounds(history)) == 4 and all(3 <= round < 12 for round in last_rounds(history).values())
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("engine", ["local", "processes"])
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "allreduce"] if SOAK else ["dpsgd"])
 def test_other_engines_stop_after_the_same_round(name, engine):

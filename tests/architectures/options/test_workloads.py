@@ -71,7 +71,6 @@ def linear() -> torch.nn.Module:
     return torch.nn.Linear(3, 2)
 
 
-@pytest.mark.timeout(120)  # processes import torch
 @pytest.mark.parametrize("engine", ["local", "processes"])
 @pytest.mark.parametrize("partition", ["iid", "dirichlet(0.5)"])
 def test_data_sets_of_torch_are_trained_on_as_arrays_are(engine: str, partition: str) -> None:
@@ -83,7 +82,6 @@ def test_data_sets_of_torch_are_trained_on_as_arrays_are(engine: str, partition:
     assert len(digests) == 1
 
 
-@pytest.mark.timeout(120)  # processes import torch
 @pytest.mark.parametrize("engine", ["local", "processes"])
 def test_a_function_reads_the_data_of_each_client(engine: str) -> None:
     own = rc.run_sync(fedavg.app(linear, read, clients=2, rounds=2), engine=engine, seed=SEED)

@@ -34,7 +34,6 @@ def test_a_seed_gives_one_digest_and_another_seed_another(name: str) -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", EXACT if SOAK else ("dpsgd",))
 def test_processes_give_the_digest_of_one_process(name: str) -> None:
     runs = [
@@ -43,7 +42,6 @@ def test_processes_give_the_digest_of_one_process(name: str) -> None:
     assert runs[0].digest == runs[1].digest
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("seed", range(5) if SOAK else [0])
 @pytest.mark.parametrize("name", ALL if SOAK else ("ring-allreduce",))
 def test_nodes_with_unlike_data_learn_more_together_than_alone(name: str, seed: int) -> None:

@@ -424,7 +424,6 @@ class Dying(fedavg.Coordinator):
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(240)
 def test_a_killed_server_process_and_a_resume_on_another_engine_are_charged(tmp_path):
     def prepare(rounds):
         options = {"folder": str(tmp_path)}

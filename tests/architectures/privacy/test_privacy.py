@@ -428,7 +428,6 @@ async def test_roles_that_migrate_learn_the_same(options, sim_seed):
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_processes_give_the_result_of_the_simulation():
     app = build(2, **SEEDED[0])
     assert rc.run_sync(app, engine="processes").digest == run(app).digest

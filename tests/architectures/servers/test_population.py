@@ -201,7 +201,6 @@ def test_a_large_population_gives_the_digest_of_a_small_application(tmp_path):
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_dormant_clients_give_the_digest_of_eager_ones_on_every_engine():
     net = Net()
 
@@ -218,7 +217,6 @@ def unreadable_fourth(index):
     return read(index)
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("engine", ["local", "sim", "processes"])
 def test_a_client_that_cannot_load_its_data_ends_the_run(engine, caplog):
     app = fedavg.app(Net, unreadable_fourth, test=TEST, clients=6, rounds=1)

@@ -17,8 +17,6 @@ from tests.docker_engines import start_swarm
 
 HERE = Path(__file__).parent
 
-pytestmark = pytest.mark.timeout(300)
-
 
 @pytest.fixture(autouse=True)
 def _engine(docker_engine, monkeypatch):

@@ -42,7 +42,7 @@ EXAMPLE = HERE.parents[2] / "examples" / "fedavg" / "app.yaml"
 
 SECRET_BY_BCRYPT = "$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW"
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(autouse=True)

@@ -24,7 +24,6 @@ relationships: {a: {echo: b/echo}}
 """
 
 
-@pytest.mark.timeout(60)
 def test_processes_are_as_far_apart_as_their_networks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(HERE)
     (tmp_path / "app.yaml").write_text(f"{APP}import_from: [{str(HERE)!r}]\n")

@@ -50,7 +50,6 @@ def free_port() -> int:
         return int(found.getsockname()[1])
 
 
-@pytest.mark.timeout(240)
 def test_the_example_on_three_machines_over_tls_ends_with_the_digest_of_one_process(
     tmp_path: Path, example_digest: str
 ) -> None:

@@ -123,7 +123,6 @@ def test_checked_runs_are_checked_on_every_node() -> None:
     assert run.history.digest == rc.run_sync(toy(), verify_messages=True).digest
 
 
-@pytest.mark.timeout(120)
 def test_the_example_with_torch_ends_with_the_digest_of_one_process(example_digest: str) -> None:
     app = HERE.parents[2] / "examples" / "fedavg" / "app.yaml"
     assert rc.run_sync(app, engine="processes", seed=7).digest == example_digest

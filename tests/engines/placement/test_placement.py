@@ -356,7 +356,6 @@ def test_the_limits_of_a_container_are_read_from_its_cgroup(tmp_path, files, cor
 
 @pytest.mark.integration
 @pytest.mark.skipif(not os.path.exists("/proc/self/schedstat"), reason="needs Linux's scheduler statistics")
-@pytest.mark.timeout(120)
 async def test_a_role_leaves_a_process_that_others_crowd_out():
     core, stop, loads, hogs = {max(os.sched_getaffinity(0))}, anyio.Event(), [], []
 

@@ -271,7 +271,6 @@ def test_fedavg_is_undisturbed_by_the_death_of_its_server_at_any_moment(conducto
 @pytest.mark.integration
 @pytest.mark.parametrize("seed", range(10 if SOAK else 1))
 @pytest.mark.may_block
-@pytest.mark.timeout(240)
 async def test_fedavg_on_processes_survives_kill_9_of_its_coordinator(seed, tmp_path):
     """The process is killed while the clients train, and again at a random metric; checkpoints stay in step."""
     calm = await rc.run(federation(), engine="sim")

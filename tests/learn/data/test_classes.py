@@ -184,7 +184,6 @@ def test_builders_learn_the_right_classes(data):
 
 
 @pytest.mark.parametrize("engine", ["local", "processes"])
-@pytest.mark.timeout(120)
 def test_clients_that_read_their_own_folders_are_compared(engine):
     message = "client1/trainer numbers its classes 0='blue', .* client2/trainer 0='green', 1='red'.*renumber_classes"
     with pytest.raises(ConfigError, match=message):

@@ -210,7 +210,6 @@ start: server/coordinator.run
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(180)
 def test_builders_and_application_files_learn_the_same_on_both_engines():
     pytest.importorskip("torch")
     from rolecall.architectures import fedavg

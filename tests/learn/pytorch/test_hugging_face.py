@@ -20,9 +20,6 @@ from rolecall.learn import TorchModel, shard
 from rolecall.learn.data.items import dataset_of
 from rolecall.wire import decode, encode
 
-pytestmark = pytest.mark.timeout(120)  # importing them takes seconds
-
-
 TOKENS = np.random.default_rng(0).integers(2, 12, (160, 8))
 TOPICS = (TOKENS % 2).sum(axis=1) > 4  # more odd than even ones
 SIZES: Any = {"vocab_size": 12, "num_labels": 2, "max_position_embeddings": 8, "pad_token_id": 0}

@@ -18,8 +18,6 @@ from rolecall.errors import ConfigError
 from rolecall.learn import TorchModel
 from rolecall.learn.pytorch.notices import forget_warnings
 
-pytestmark = pytest.mark.timeout(180)
-
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 DATA = TensorDataset(X, (X[:, 0] > 0).long())
 LOADER = DataLoader(DATA, 8)

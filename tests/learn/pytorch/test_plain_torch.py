@@ -18,8 +18,6 @@ from rolecall.app.portable import packed, unpacked
 from rolecall.architectures import fedavg, fedprox, fedsgd, scaffold
 from rolecall.learn import TorchModel
 
-pytestmark = pytest.mark.timeout(180)  # importing transformers takes seconds
-
 SAMPLES, BATCH, EPOCHS, LR = 22, 8, 2, 0.05
 
 

@@ -133,7 +133,6 @@ def test_the_runs_seed_reaches_packaged_models_and_those_that_a_factory_construc
 
 
 @pytest.mark.integration
-@pytest.mark.timeout(120)
 def test_the_runs_seed_reaches_a_lambda_in_other_processes():
     model = TorchModel(lambda: nn.Linear(4, 2))
     assert first_weights(model, 1, engine="processes", workers=1) == first_weights(model, 1) != model.snapshot()

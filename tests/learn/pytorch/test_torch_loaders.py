@@ -88,7 +88,6 @@ def test_the_data_set_is_the_users_own_or_of_the_nearest_type():
         assert part[2:4][0].equal(x[2:4]) and part[-1][1] == y[-1]
 
 
-@pytest.mark.timeout(120)
 def test_a_partition_of_a_hugging_face_table_is_such_a_table():
     import datasets
 
