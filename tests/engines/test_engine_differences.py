@@ -106,3 +106,17 @@ def test_all_neighbours_learn_of_a_visible_crash_at_once_as_from_a_conductor(nod
 
     history, time_s = rc.simulate(main, seed=0)
     assert list(history.lost_nodes) == [node] and history.last("round") == 8 and time_s < 10
+
+
+def test_crash_that_finds_a_node_down_is_not_announced_once_it_is_back():
+    app = fedavg.app(LogisticRegression, "digits", clients=4, rounds=30, seed=0, devices="edge", network="wifi")
+
+    async def main():
+        async with rc.simulation(app, on_failure="rerun", heartbeat_timeout_s=20) as sim:
+            now_s = sim.time_s
+            sim.at(now_s + 0.2).crash("server", how="reset", for_s=5)
+            sim.at(now_s + 0.3).restart("server", state="kept").crash("server", how="reset", for_s=50)
+            sim.at(now_s + 1).crash("server", how="reset", for_s=0.1)
+            return await sim.finished()
+
+    assert rc.simulate(main, seed=0).last("round") == 30

@@ -47,3 +47,16 @@ def test_dropped_settings_are_named(declared, attached, warning, caplog):
 
     rc.simulate(main, seed=1)
     assert [warning in message for message in caplog.messages] == [True] * bool(warning)
+
+
+def test_the_line_of_a_conductor_on_the_network_is_not_called_unused(caplog):
+    app = rc.App(name="net", nodes={"a": rc.NodeSpec()}, roles={"a": {"r": rc.RoleSpec(Brief)}})
+    network = NetworkModel()
+    network.attach("conductor", AccessLine(up_bps=1e4))
+
+    async def main():
+        async with rc.simulation(app, network=network, conductor="node") as sim:
+            await sim.finished()
+
+    rc.simulate(main, seed=1)
+    assert "unused" not in caplog.text

@@ -319,11 +319,13 @@ class World:
         self._announce(name, self._disconnect, self.node(name), why)
 
     def announce_crash(self, name: str, how: CutKind) -> None:
-        """Announce a node's coming crash to the nodes that would notice it later than a conductor, or never."""
+        """Tell the nodes that would notice a crash later than a conductor, or never; call this before `crash`."""
         after_s = 0 if how == "reset" else self.limits.heartbeat_timeout_s
         self.loop.at(self.loop.now_s() + after_s, None, self._announce, name, self._forget, self.node(name), how)
 
     def _forget(self, other: SimulatedNode, lost: SimulatedNode, how: CutKind) -> None:
+        if lost.alive:  # the fault has had no effect
+            return
         link = other.links.manager.link_to(lost.name)
         # After a reset, only the side that dials learns that nothing listens any more.
         if link is None or not link.confirmed or (how == "reset" and link.dialled is None):

@@ -54,12 +54,12 @@ DEFAULT_NETWORK = "lan"
 logger = logging.getLogger(__name__)
 
 
-def _warn_of_unused_lines(app: App, network: NetworkModel) -> None:
+def _warn_of_unused_lines(app: App, nodes: Collection[str], network: NetworkModel) -> None:
     """Warn of the settings that have no effect when a simulation is given a network model."""
     if app.paths or any(node.network is not None for node in app.nodes.values()):
         hint = "Remove them, and give the model `access=` for the nodes that have no attached line"
         logger.warning("simulation: the network model replaces the application's networks and paths. %s.", hint)
-    if unknown := [repr(node) for node in network.attached if node not in app.nodes]:
+    if unknown := [repr(node) for node in network.attached if node not in nodes]:
         logger.warning("simulation: the application has no node %s, so its line is unused.", list_some(unknown))
 
 
@@ -172,7 +172,7 @@ class WorldEngine(LocalEngine):
         loop = virtual_loop()
         assert loop is not None
         if self._network is not None:
-            _warn_of_unused_lines(self._app, self._network)
+            _warn_of_unused_lines(self._app, set(self.nodes), self._network)
         network = self._network or network_of(self._app, DEFAULT_NETWORK)
         limits = LinkLimits().with_heartbeat_timeout(self._app.heartbeat_timeout_s)
         world = World(loop, network, transport=self._transport, log=self.log, limits=limits)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import threading
@@ -37,8 +36,6 @@ __all__ = ("DatasetInfo", "datasets", "load", "register", "shard", "test_set")
 
 Split: TypeAlias = Literal["train", "test"]
 DataDir: TypeAlias = str | os.PathLike[str] | None
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
