@@ -104,3 +104,20 @@ def test_cyclic_order_holds_while_a_client_comes_and_goes():
     counts = count_rounds(rc.run_sync(app, engine="sim", seed=1))
     del counts["client7"]
     assert max(counts.values()) - min(counts.values()) <= 1
+
+
+def test_client_that_restarts_after_its_upload_gets_the_whole_model_instead_of_changes():
+    def run(crash_s=None):
+        async def main():
+            async with rc.simulation(app, on_failure="rerun") as sim:
+                if crash_s:
+                    sim.at(crash_s).crash("client1", how="reset")
+                return await sim.finished()
+
+        return rc.simulate(main, seed=1)
+
+    options = {"devices": [1, 1, 0.05], "download": "stc(0.1)", "min_clients": 3, "min_clients_wait_s": 30}
+    app = fedavg.app(LogisticRegression, "digits", clients=3, rounds=5, seed=1, **options)
+    expected = run()
+    history = run(expected.metrics[-1].time_s / 2)  # while the round waits for the slow client
+    assert history.failures and history.final == expected.final

@@ -132,6 +132,11 @@ class CompressingServer(Tolerant, CodecRole):
     _published: Tensors | None = None
     _encoded_model: EncodedModel | None = None
 
+    @compressing_clients.on_leave
+    async def _forget_version(self, who: rc.RoleId) -> None:
+        """Send the whole model to a client that returns, since it may have an older copy or none."""
+        self.downlink.versions.pop(who, None)
+
     async def prepare_download(self, params: Tensors, round: int) -> Tensors:
         codec = self.download_codec
         if codec is None or encodes_models(codec):
