@@ -5,11 +5,12 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 
 import anyio
+import numpy as np
 import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import fedavg, gossip
+from rolecall.architectures import fedavg, gossip, hfl
 from rolecall.architectures.base import LossSelector, RandomSelector, Worker
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.recovery.checkpoints import checkpoints_for
@@ -223,3 +224,33 @@ def test_publishers_do_not_wait_for_a_subscription_that_a_moved_role_has_left():
 
     history = simulate(build(rounds=8, selector=ListensOnce, deadline_s=20), disturb)
     assert history.last("clients") == 3
+
+
+@pytest.mark.parametrize("number", [np.float64, np.float32])
+def test_role_moves_after_a_sleep_of_a_numpy_number(number):
+    async def disturb(sim):
+        await anyio.sleep(number(0.25))
+        await move(sim, "client1/trainer", "spare1")
+
+    app = build(rounds=6, network="lte")
+    history = simulate(app, disturb)
+    assert history.final == rc.run_sync(app, engine="sim").final and type(history.metrics[-1].time_s) is float
+
+
+def test_cell_that_moves_within_a_round_keeps_its_adopted_devices():
+    def run(move_s=None):
+        async def disturb(sim):
+            sim.at(0.3).crash("cell2", how="reset")
+            if move_s:
+                await anyio.sleep(move_s - sim.time_s)
+                await move(sim, "cell1/cell", "spare1")
+
+        return simulate(app, disturb)
+
+    app = rc.expand(build(hfl, clients=4, cells=2, steps=2, rounds=4))
+    app = structs.replace(app, nodes={name: structs.replace(node, network="lte") for name, node in app.nodes.items()})
+    app = rc.with_policy(app, "continue", "cell*/*")
+    expected = run()
+    ends = [metric.time_s for metric in expected.metrics if "accuracy" in metric.values]
+    for move_s in np.linspace(ends[1], ends[2], 10).tolist():
+        assert run(move_s).final == expected.final, move_s

@@ -111,7 +111,7 @@ class VirtualLoop(NumberingLoop):
         self, delay: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         """Call back after a delay by the clock of the running node."""
-        return self.call_at(self.time() + delay, callback, *args, context=context)
+        return self.call_at(self.time() + float(delay), callback, *args, context=context)
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., Any], *args: Any, context: Context | None = None

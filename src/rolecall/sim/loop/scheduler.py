@@ -348,7 +348,7 @@ class Scheduler:
         if not timers.size or self.now_s - self._idle_s > STUCK_AFTER_S:
             raise Stuck(self._idle_s, self._waiting())
         if timers.next_s > self.now_s:
-            self.now_s = timers.next_s
+            self.now_s = float(timers.next_s)  # a number of numpy would spread to all times, which messages cannot hold
             self._instant_began = self.steps
 
     def _check_instant(self) -> None:

@@ -58,6 +58,12 @@ class TreeHead(_TreeParent):
     _assigned: Sequence[rc.RoleId] | None = None  # no state: it is sent again in each round
     _given_fraction = 1.0
 
+    def _pack_for_move(self) -> list[str] | None:
+        return None if self._assigned is None else list(map(str, self._assigned))
+
+    def _unpack_after_move(self, packed: list[str]) -> None:
+        self._assigned = list(map(rc.RoleId, packed))
+
     @abstractmethod
     def describe_head(self) -> HeadReport:
         """Return the head's layer and its own children, without adopted ones."""
