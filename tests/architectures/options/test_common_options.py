@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, etree, fedsgd, hfl
-from rolecall.learn import MLP
+from rolecall.architectures import dpsgd, etree, fedavg, fedsgd, hfl
+from rolecall.learn import MLP, LogisticRegression
 from rolecall.sim import device_for, network_for
 
 BUILDERS = {"fedsgd": fedsgd.app, "hfl": hfl.app, "etree": etree.app, "dpsgd": dpsgd.app}
@@ -77,3 +77,17 @@ def test_the_model_is_tested_every_so_many_rounds_and_after_the_last(name):
     app = BUILDERS[name](MLP, "digits", rounds=3, test_every=2, early_stopping=5)
     history = rc.run_sync(app, engine="sim", seed=0)
     assert [round for round, _ in history.curve("accuracy")] == [2, 3]
+
+
+def test_a_tensor_with_one_number_is_that_number():
+    torch = pytest.importorskip("torch")
+
+    def run(**options):
+        return rc.run_sync(
+            fedavg.app(LogisticRegression, "digits", clients=2, rounds=1, seed=1, **options), engine="sim"
+        )
+
+    options = {"lr": 0.5, "batch_size": 8, "deadline_s": 5.0}
+    assert run(**{name: torch.tensor(value) for name, value in options.items()}).final == run(**options).final
+    with pytest.raises(rc.errors.ConfigError, match="lr"):
+        run(lr=torch.tensor(-0.5))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from pytorch_lightning import LightningModule
@@ -79,6 +80,12 @@ class WarmedUp(Weighted):
         schedulers = torch.optim.lr_scheduler
         parts = [schedulers.LambdaLR(optimizer, lambda step: step / 2), schedulers.ExponentialLR(optimizer, 0.7)]
         return [optimizer], [{"scheduler": schedulers.SequentialLR(optimizer, parts, [2]), "interval": self.interval}]
+
+
+class NumpyDecay(Weighted):
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), np.float32(0.05), momentum=np.float32(0.5))
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, np.float32(0.5))]
 
 
 class OneCycle(Weighted):

@@ -225,6 +225,13 @@ def test_a_schedule_continues_with_the_optimizer(lit, interval):
 
 
 @pytest.mark.filterwarnings("ignore")
+def test_a_schedule_of_numpy_numbers_continues(lit):
+    net = lit.NumpyDecay()
+    history = rc.run_sync(fedavg.app(net, [LOADER], test=LOADER, rounds=4, keep_optimizer=True))
+    assert_close(history.final, fit_by_trainer(net, 4))
+
+
+@pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("architecture", [fedsgd, allreduce, dpsgd])
 def test_a_schedule_and_its_optimizer_continue_where_a_round_is_a_step(lit, architecture):
     net = lit.WarmedUp()

@@ -13,12 +13,14 @@ from functools import cached_property, partial
 from typing import Any, Protocol, TypeAlias, cast
 from weakref import WeakValueDictionary, ref
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError, nearest
+from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
@@ -504,13 +506,14 @@ class Resumed:
             for key, value in entry.items():
                 if isinstance(value, torch.Tensor):
                     found[f"{at}.{key}"] = value.to_dense()  # the momentum of sparse gradients is sparse
-                elif isinstance(value, int | float):
-                    found[f"{at}.{key}="] = value
+                elif isinstance(value, int | float | np.number):
+                    found[f"{at}.{key}="] = python_number(value)
                 elif value is not None:
                     problem = f"its state has a {type(value).__name__}, {key!r}, which cannot be kept between rounds"
                     raise ConfigError(self._name, problem, hint="Use one whose state is tensors and numbers")
         for at, (group, before) in enumerate(zip(now["param_groups"], self._settings, strict=True)):
-            changed = {key: value for key, value in group.items() if key != "lr" and isinstance(value, int | float)}
+            numbers = (key for key, value in group.items() if isinstance(value, int | float | np.number))
+            changed = {key: python_number(group[key]) for key in numbers if key != "lr"}
             owner = self._added.get(f"{_GROUP}{at}", f"{_GROUP}{at}")
             found |= {f"{owner}.{key}=": value for key, value in changed.items() if value != before.get(key)}
         return capture({f"{self._prefix}{name}": value for name, value in found.items()}) if found else NO_TENSORS

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+import numpy as np
 import torch
 
 from rolecall.core.tensors import Tensors
@@ -53,7 +54,7 @@ def _list_numbers(value: Any, path: str) -> Iterator[tuple[str, float]]:
             yield from _list_numbers(item, f"{path}.{key}")
     elif isinstance(value, int | float):
         yield path, value
-    elif isinstance(value, torch.Tensor) and value.numel() == 1:
+    elif isinstance(value, np.number) or (isinstance(value, torch.Tensor) and value.numel() == 1):
         yield path, value.item()
 
 

@@ -17,6 +17,7 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, get_args
 import msgspec
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.scalars import convert_numbers
 from rolecall.sim.loop.loop import VirtualLoop
 from rolecall.sim.transport.delivery import CutKind
 
@@ -41,6 +42,7 @@ class _Fault(
     """Base of the faults; an invalid value raises `ConfigError`."""
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         for name, is_right, expected in _VALUES:
             value = getattr(self, name, None)
             if value is not None and not is_right(value):

@@ -10,6 +10,7 @@ from typing import Final, Self, get_args
 import msgspec
 
 from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.scalars import convert_numbers
 from rolecall.sim.faults import faults as f
 from rolecall.sim.transport.delivery import CutKind
 
@@ -19,6 +20,9 @@ class Timed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     at_s: float
     fault: f.Fault
+
+    def __post_init__(self) -> None:
+        convert_numbers(self)
 
     def __str__(self) -> str:
         return f"{self.at_s:g} s: {self.fault}"

@@ -22,6 +22,7 @@ from rolecall.core.context import HERE, context_of, set_library
 from rolecall.core.errors import ConfigError
 from rolecall.core.python_internals import list_missing_loop_parts
 from rolecall.core.randomness import PrivateRandom
+from rolecall.core.scalars import python_number
 from rolecall.runtime.hosting.event_loop import run_aside
 from rolecall.sim.loop.scheduler import DAEMON_TIMER, TIMER, Scheduler
 from rolecall.sim.loop.tasks import (
@@ -293,7 +294,7 @@ def simulate(
     if threads not in THREADS:
         expected = " or ".join(map(repr, THREADS))
         raise ConfigError("rc.simulate", f"threads is {threads!r}", hint=f"Give {expected}")
-    run = partial(_run, seed=seed, order=order, threads=threads, instant_steps=instant_steps)
+    run = partial(_run, seed=python_number(seed), order=order, threads=threads, instant_steps=instant_steps)
     return run(main) if asyncio._get_running_loop() is None else run_aside(run, main)
 
 

@@ -16,6 +16,7 @@ from rolecall.core.anyio_internals import run_inline
 from rolecall.core.context import Batches, Flops
 from rolecall.core.errors import ConfigError, RolecallError
 from rolecall.core.ids import RoleId
+from rolecall.core.scalars import convert_numbers
 from rolecall.runtime.messaging.tracing import COMPUTE_TIMES
 from rolecall.wire import size_bytes
 
@@ -69,6 +70,7 @@ class Throttle(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     baseline: float
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if not (self.burst_s >= 0 and 0 < self.baseline < 1):
             given = f"burst_s={self.burst_s:g}, baseline={self.baseline:g}"
             raise ConfigError("Throttle", given, hint="Give burst_s of 0 or more, and a baseline between 0 and 1")
@@ -83,6 +85,7 @@ class DeviceProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     throttle: Throttle | None = None
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         if not (self.flops_per_s > 0 and self.cores >= 1 and (self.memory_bytes is None or self.memory_bytes > 0)):
             raise ConfigError("DeviceProfile", f"{self!r} is not a valid device", hint="Give numbers above 0")
 

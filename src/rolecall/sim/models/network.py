@@ -19,6 +19,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.scalars import convert_numbers
 
 Trace: TypeAlias = tuple[tuple[float, float], ...]
 """Pairs of a time in seconds and the share of the nominal bandwidth from then on."""
@@ -314,6 +315,7 @@ class _Medium(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     period_s: float | None = None
 
     def __post_init__(self) -> None:
+        convert_numbers(self)
         for name in self.__struct_fields__:
             value, where = getattr(self, name), f"{type(self).__name__}.{name}"
             if name.endswith("_bps") and value is not None and not value > 0:

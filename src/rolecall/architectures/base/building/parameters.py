@@ -6,6 +6,7 @@ from typing import Any
 
 from rolecall.app.values import ReferenceWithDefault, plain
 from rolecall.core.errors import ConfigError
+from rolecall.core.scalars import python_number
 
 
 class BuilderParameters:
@@ -28,9 +29,9 @@ class BuilderParameters:
         """
         found = dict(options)
         for name, value in options.items():
-            if not callable(value) and _is_plain(plain(value)):
-                self.values[name] = plain(value)
-                found[name] = ReferenceWithDefault.to(name, plain(value))
+            if not callable(value) and _is_plain(stored := plain(python_number(value))):
+                self.values[name] = stored
+                found[name] = ReferenceWithDefault.to(name, stored)
         return found
 
 
