@@ -269,7 +269,8 @@ class StepCoordinator(Tolerant):
     rounds: int = with_default(options.ROUNDS, 100)
     deadline_s: float | None = options.DEADLINE_S
 
-    _members_before_move: Collection[str] = ()
+    _members_before_move: list[rc.RoleId] | None = None
+    _kept_in_moves = ("_members_before_move",)
 
     @cached_property
     def _formation(self) -> _Formation:
@@ -277,12 +278,10 @@ class StepCoordinator(Tolerant):
             return _Formation(self.workers.only(who for who in self.workers if who in before), False, is_settled=True)
         return _Formation(self.workers, may_change=tolerates_losses(self))
 
-    def _pack_for_move(self) -> list[str] | None:
+    def _pack_for_move(self) -> dict[str, Any]:
         formation = self._formation
-        return list(map(str, formation.members)) if formation.is_settled and not formation.may_change else None
-
-    def _unpack_after_move(self, packed: list[str]) -> None:
-        self._members_before_move = packed
+        is_fixed = formation.is_settled and not formation.may_change
+        return vars(self) | {"_members_before_move": list(formation.members) if is_fixed else None}
 
     @rc.task(resumable=True)
     async def run(self) -> None:

@@ -20,7 +20,7 @@ import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.servers import GRADIENT_SERVERS
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, takes_calls
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.gradients import BarrierServer, GradientMean
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
@@ -68,7 +68,7 @@ class AccumulatingWorker(PushWorker, takes="samples batch_size lr"):
             stale = len(self._batches)
             try:
                 await self._add_batch(params, job)
-                while self._requested != job.round and self._summed < self.samples:
+                while self._requested != job.round and self._may_add():
                     await self._add_batch(params, job)
             except BaseException:  # also the cancellation at a deadline
                 self.counter.batches += 1  # so that a bad batch is not tried again
@@ -90,8 +90,12 @@ class AccumulatingWorker(PushWorker, takes="samples batch_size lr"):
         async with self._turn:
             if not keep_training or self._last is None or self._last[1].round != round:
                 return
-            while self._round == round and self._summed < self.samples:
+            while self._round == round and self._may_add():
                 await self._add_batch(*self._last)
+
+    def _may_add(self) -> bool:
+        """Return whether the sum may grow; during a pause or a move, the call that would end it cannot arrive."""
+        return self._summed < self.samples and takes_calls(self)
 
     async def _add_batch(self, params: Tensors, job: Job) -> None:
         began_s = anyio.current_time()

@@ -36,7 +36,7 @@ from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
 from rolecall.architectures.base.peers.peer import Peer
-from rolecall.architectures.base.tolerance import Tolerant
+from rolecall.architectures.base.tolerance import Tolerant, regroup
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Update, validate_updates
 
@@ -73,6 +73,8 @@ class GroupAggregator(Tolerant):
         hint="Give a power of two, at least 2",
     )
     deadline_s: float | None = options.DEADLINE_S
+    _formed: list[rc.RoleId] | None = None  # the ids of `all`
+    _kept_in_moves = ("_formed",)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -100,13 +102,15 @@ class GroupAggregator(Tolerant):
         """Form the groups after `step` from the members on these nodes; all members must get the same list."""
         members = self.members
         self.all = members.only(who for who in members if who.home in nodes or who == self.id)
+        self._formed = list(self.all)
         for abandoned in [earlier for earlier in self.means if earlier < step]:
             del self.means[abandoned], self.fetched[abandoned]
 
     @rc.service
     async def average(self, step: int) -> GroupMean:
         """Return the mean of the worker's group in a step, without waiting for slow members."""
-        members = self.all = self.all or self.members
+        self._formed = self._formed or list(self.members)
+        members = self.all = self.all or regroup(self.members, self._formed)
         ranks = group_of(members.rank(self.id), step, self.size, len(members))
         return await members.at(ranks[0]).mean(step, [members.ids[rank] for rank in ranks])
 

@@ -85,6 +85,11 @@ class Role(Configurable, metaclass=ABCMeta):
     lockstep: ClassVar[bool] = True
     movable: ClassVar[bool] = True
     activate_on_call: ClassVar[bool] = False
+    _kept_in_moves: ClassVar[tuple[str, ...]] = ()
+    """Attributes that a move keeps but a checkpoint must not, such as the members of a running group.
+
+    They add to those of base classes, hold plain data of their annotated types, and are set before `setup`.
+    """
     _is_auxiliary: ClassVar[bool] = False
     """Whether the role only supports others, so that a run in which no other routine has returned is a failure."""
     _host: Host = _Unhosted()
@@ -125,12 +130,9 @@ class Role(Configurable, metaclass=ABCMeta):
     def restore(self, snapshot: Any) -> None:
         """Load the value that `snapshot` returned. This runs before `setup`."""
 
-    def _pack_for_move(self) -> Any:
-        """Return plain data that a move keeps but a checkpoint must not, such as the members of a running group."""
-        return None
-
-    def _unpack_after_move(self, packed: Any) -> None:
-        """Load the value of `_pack_for_move`, unless it was None. This runs before `setup`."""
+    def _pack_for_move(self) -> dict[str, Any]:
+        """Return the values for `_kept_in_moves` by name; other names are ignored."""
+        return vars(self)
 
     async def compute(self, function: Callable[[*Ts], T], *args: *Ts, cost: float | None = None) -> T:
         """Run a slow function, such as training, in a worker thread and return its result.

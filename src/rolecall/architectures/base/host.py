@@ -170,6 +170,11 @@ def get_work_ahead_check(role: rc.Role) -> Callable[[], bool]:
     return check
 
 
+def takes_calls(role: rc.Role) -> bool:
+    """Return whether new calls reach a role; they wait while it is being paused or moved."""
+    return bool(_get_host(role).takes_work)
+
+
 async def record_release(role: rc.Role, release: PrivacyRelease, lost_rounds: int) -> Spending:
     """Return what a role has spent with a release, once the conductor has it in the privacy ledger."""
     spending: Spending = await _get_host(role).node.native.role.record_release(release, lost_rounds)

@@ -17,6 +17,7 @@ from rolecall.app.node_role import NodeRole
 from rolecall.app.resolution import Deployment, one_more
 from rolecall.app.spec import App, RoleSpec
 from rolecall.app.structure import calls
+from rolecall.core.annotations import class_hints
 from rolecall.core.channels import service
 from rolecall.core.context import caller, deadline
 from rolecall.core.declarations import Declarations, declarations
@@ -30,6 +31,7 @@ from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
 from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, snapshot_type
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy
+from rolecall.wire import decode, encode
 from rolecall.wire.serialization.devices import restoring_devices
 from rolecall.wire.serialization.extensions import keeping_torch
 
@@ -38,8 +40,8 @@ class MovedState(msgspec.Struct, frozen=True):
     """All that moves with a role: its snapshot, and whether its main routine continues.
 
     `former` are the nodes that it has been on, `rounds` what its routines have begun since the last checkpoint,
-    which was after round `since`, and `hold_at` after how many they wait for the next. `packed` is the value of
-    `Role._pack_for_move`.
+    which was after round `since`, and `hold_at` after how many they wait for the next. `packed` has the values for
+    `Role._kept_in_moves`.
     """
 
     snapshot: ShippedValue
@@ -49,7 +51,12 @@ class MovedState(msgspec.Struct, frozen=True):
     was_saved: bool = False
     hold_at: int = FOREVER
     since: int | None = None
-    packed: Any = None
+    packed: dict[str, Any] = {}
+
+
+def _select_kept(role_class: type, values: Mapping[str, Any]) -> dict[str, Any]:
+    names = (name for base in role_class.__mro__ for name in vars(base).get("_kept_in_moves", ()))
+    return {name: values[name] for name in names if name in values}
 
 
 class Waiting(msgspec.Struct, frozen=True):
@@ -161,7 +168,7 @@ class MovingAgent(NodeRole):
             await self._send(target, role, shipment)
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
             rounds, hold_at, since = self._read_gate(instance)
-            packed = instance.role._pack_for_move()
+            packed = _select_kept(type(instance.role), instance.role._pack_for_move())
             state = MovedState(
                 snapshot, instance.main_goes_on, former, rounds, instance.was_saved, hold_at, since, packed
             )
@@ -314,8 +321,9 @@ class MovingAgent(NodeRole):
         instance.arrived, arrival.main_goes_on = True, state.main_goes_on
         instance.was_saved = state.was_saved
         self._former[role] = state.former
-        if state.packed is not None:
-            instance.role._unpack_after_move(state.packed)
+        for name, value in _select_kept(type(instance.role), state.packed).items():
+            [type_, *_], where = class_hints(type(instance.role), name), f"{role}: {name}"
+            setattr(instance.role, name, decode(encode(value, where=where), type_, where=where))
         # The counts are outdated if a checkpoint has been taken while they were in transit.
         if (gate := self._node.gate) is not None and gate.round in (arrival.since, state.since):
             gate.begun.update(state.rounds)

@@ -52,18 +52,16 @@ class AllReduceAggregator(rc.Role):
     members: rc.Group[AllReduceAggregator] = rc.many()
     parts = rc.Inbox(PartialSum, key=lambda part: _make_key(part.step, part.hop, part.formation))
     _among: rc.Group[AllReduceAggregator] | None = None
-    _formation = 0
+    _formation: int = 0
     _formed: list[rc.RoleId] | None = None
     _summing: tuple[int, int] | None = None  # the formation and the step
     _aborted: tuple[tuple[int, int], rc.RoleId, rc.RoleId] | None = None  # likewise, a lost member, and who lost it
     _partner: rc.RoleId | None = None  # of the last hop
+    _kept_in_moves = ("_formation", "_formed")
 
-    def _pack_for_move(self) -> tuple[int, list[str]] | None:
+    def _pack_for_move(self) -> dict[str, Any]:
         ring = self._formed or getattr(self, "all", None)  # a member that has joined late is not in it
-        return None if ring is None else (self._formation, list(map(str, ring)))
-
-    def _unpack_after_move(self, packed: tuple[int, list[str]]) -> None:
-        self._formation, self._formed = packed[0], list(map(rc.RoleId, packed[1]))
+        return vars(self) | {"_formed": None if ring is None else list(ring)}
 
     async def setup(self) -> None:
         self.all: rc.Group[AllReduceAggregator] | None = None

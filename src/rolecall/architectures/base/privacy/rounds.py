@@ -64,6 +64,7 @@ class SecretSampling(rc.Extension, ClientSelector):
     privacy: CentralDP | LocalDP | None = rc.element(optional=True)
     _last_sampling: ClientSampling | None = None
     """That of the last `select`, which is the one to charge: a subclass's `count` may change with each call."""
+    _kept_in_moves = ("_last_sampling",)
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:

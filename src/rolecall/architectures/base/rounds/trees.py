@@ -55,14 +55,9 @@ class HeadReport(msgspec.Struct, frozen=True):
 class TreeHead(_TreeParent):
     """Base class of the inner nodes (heads) of a tree, which can adopt the children of a lost head."""
 
-    _assigned: Sequence[rc.RoleId] | None = None  # no state: it is sent again in each round
+    _assigned: list[rc.RoleId] | None = None  # no state: it is sent again in each round
+    _kept_in_moves = ("_assigned",)
     _given_fraction = 1.0
-
-    def _pack_for_move(self) -> list[str] | None:
-        return None if self._assigned is None else list(map(str, self._assigned))
-
-    def _unpack_after_move(self, packed: list[str]) -> None:
-        self._assigned = list(map(rc.RoleId, packed))
 
     @abstractmethod
     def describe_head(self) -> HeadReport:
