@@ -110,12 +110,26 @@ async def opened(w: Any) -> tuple[Server, Client]:
     return await w.role("a/server", Server), await w.role("a/client", Client)
 
 
+def expire_once_started(server):
+    """Return a scope whose deadline passes when the handler has started; a fixed one could pass before."""
+    scope, loop = anyio.CancelScope(), asyncio.get_running_loop()
+
+    def check():
+        if server.events:
+            scope.deadline = loop.time()
+        else:
+            loop.call_later(0.001, check)
+
+    check()
+    return scope
+
+
 @pytest.mark.every_loop
 @pytest.mark.parametrize("verify_messages", [True, False])
 async def test_leaving_the_scope_cancels_the_handler_and_waits_for_it(world, verify_messages) -> None:
     async with world(verify_messages=verify_messages) as w:
         server, client = await opened(w)
-        with anyio.move_on_after(0.01) as scope:
+        with expire_once_started(server) as scope:
             await client.server.wait(1)
         assert scope.cancelled_caught
         assert server.events == [("start", 1), ("end", 1)]
@@ -213,7 +227,7 @@ async def test_a_handler_may_finish_in_time_although_cancelled(world) -> None:
 async def test_cancellation_reaches_the_thread_which_ends_before_the_caller_goes_on(world) -> None:
     async with world() as w:
         server, client = await opened(w)
-        with anyio.move_on_after(0.02):
+        with expire_once_started(server):
             await client.server.poll()
         assert server.events == ["thread started", "thread ended"]
 
