@@ -8,9 +8,9 @@ import msgspec
 
 
 def python_number(value: Any) -> Any:
-    """Return a numpy scalar, or an array or a constant tensor without dimensions, as a number; else `value`."""
+    """Return a numpy scalar, or an array or a tensor without dimensions, as a number; else `value`."""
     is_single = type(value).__module__ in ("numpy", "torch") and getattr(value, "shape", None) == ()
-    return value.item() if is_single and not getattr(value, "requires_grad", False) else value
+    return value.item() if is_single else value
 
 
 def convert_numbers(struct: msgspec.Struct) -> None:

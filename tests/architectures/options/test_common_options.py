@@ -6,6 +6,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, etree, fedavg, fedsgd, hfl
+from rolecall.architectures.base import Trainer
 from rolecall.learn import MLP, LogisticRegression
 from rolecall.sim import device_for, network_for
 
@@ -90,4 +91,13 @@ def test_a_tensor_with_one_number_is_that_number():
     options = {"lr": 0.5, "batch_size": 8, "deadline_s": 5.0}
     assert run(**{name: torch.tensor(value) for name, value in options.items()}).final == run(**options).final
     with pytest.raises(rc.errors.ConfigError, match="lr"):
-        run(lr=torch.tensor(-0.5))
+        run(lr=torch.tensor(-0.5, requires_grad=True))
+
+    class Weighing(Trainer):
+        weight: object = rc.option(None, "a tensor")
+
+        async def setup(self):
+            await super().setup()
+            self.log(scale=self.weight.exp())
+
+    assert run(trainer=Weighing, weight=torch.tensor(0.0)).last("scale") == 1

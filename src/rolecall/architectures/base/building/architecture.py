@@ -30,6 +30,7 @@ from rolecall.core.options import (
     with_default,
 )
 from rolecall.core.randomness import is_packaged
+from rolecall.core.scalars import python_number
 from rolecall.core.scores import MainMetric
 from rolecall.learn.part_names import read_rule, read_server_optimizer, read_transforms
 
@@ -194,7 +195,10 @@ class Build:
         self.sites = self._read_sites()
         self.adopt_own_defaults()
         for name, value in self.given.items():
-            _check_keyword(self.name, name, architecture.keywords[name], value)
+            declared = architecture.keywords[name]
+            if isinstance(declared.default, Real) or declared.describe_range():  # another may be meant as a tensor
+                self.given[name] = python_number(value)
+            _check_keyword(self.name, name, declared, self.given[name])
         for values in (self.given, self.defaults):
             for name in _READERS:
                 if name in values and is_packaged(architecture.keywords[name].owner):

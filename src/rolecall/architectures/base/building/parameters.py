@@ -6,7 +6,6 @@ from typing import Any
 
 from rolecall.app.values import ReferenceWithDefault, plain
 from rolecall.core.errors import ConfigError
-from rolecall.core.scalars import python_number
 
 
 class BuilderParameters:
@@ -29,9 +28,9 @@ class BuilderParameters:
         """
         found = dict(options)
         for name, value in options.items():
-            if not callable(value) and _is_plain(stored := plain(python_number(value))):
-                self.values[name] = stored
-                found[name] = ReferenceWithDefault.to(name, stored)
+            if not callable(value) and _is_plain(plain(value)):
+                self.values[name] = plain(value)
+                found[name] = ReferenceWithDefault.to(name, plain(value))
         return found
 
 
