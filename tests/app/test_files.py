@@ -179,7 +179,7 @@ def test_what_refers_to_parameters_passes_until_they_are_known(tmp_path: Path) -
 
 def test_python_is_told_in_the_same_way() -> None:
     app = rc.App(name="x", nodes={"a": rc.NodeSpec()}, roles={"a": {"r": Trainer}})  # type: ignore[dict-item]
-    with pytest.raises(ConfigError, match=r"app 'x': roles.a.r: found the class Trainer, expected a role"):
+    with pytest.raises(ConfigError, match=r"app 'x': roles.a.r: found the class Trainer, expected a role.*RoleSpec"):
         rc.expand(app)
 
 

@@ -135,7 +135,7 @@ def test_what_has_a_length_ends() -> None:
 def test_a_crash_and_a_return() -> None:
     assert scripted(lambda at: at(1).crash("a", for_s=2, state="kept") and at(2).crash("a", for_s=9)) == [
         (1.0, "crash", "a", "silence"),
-        (3.0, "restart", "a", "kept"),
+        (11.0, "restart", "a", "none"),
     ]
     assert scripted(lambda at: at(1).crash("a", for_s=4) and at(2).restart("a") and at(3).crash("a", for_s=5)) == [
         (1.0, "crash", "a", "silence"),

@@ -395,6 +395,9 @@ def _mapping(value: Any, path: KeyPath, source: SourceMap, expected: str) -> dic
 
 def _struct(value: Any, type_: type[Struct], path: KeyPath, source: SourceMap) -> Any:
     what = _STRUCTS[type_]
+    if type_ in (spec.RoleSpec, spec.ElementSpec) and callable(value):
+        hint = f"Wrap it: rc.{type_.__name__}({getattr(value, '__name__', '...')})"
+        raise source.error(path, f"found {shown(value)}, expected {what}", hint)
     found, fields = _mapping(value, path, source, what), {field.encode_name: field for field in _fields(type_)}
     for key in found:
         if key not in fields:

@@ -28,10 +28,10 @@ from rolecall.engines.node.shipments import Pieces, SegmentCollector, Shipment, 
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.elements import load_elements
 from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
+from rolecall.runtime.hosting.relationships import name_changes
 from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, snapshot_type
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy
-from rolecall.wire import decode, encode
 from rolecall.wire.serialization.devices import restoring_devices
 from rolecall.wire.serialization.extensions import keeping_torch
 
@@ -51,12 +51,13 @@ class MovedState(msgspec.Struct, frozen=True):
     was_saved: bool = False
     hold_at: int = FOREVER
     since: int | None = None
-    packed: dict[str, Any] = {}
+    packed: dict[str, TypedValue] = {}
 
 
-def _select_kept(role_class: type, values: Mapping[str, Any]) -> dict[str, Any]:
+def _find_kept_types(role_class: type, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the annotations of those names in `given` that a class keeps in a move."""
     names = (name for base in role_class.__mro__ for name in vars(base).get("_kept_in_moves", ()))
-    return {name: values[name] for name in names if name in values}
+    return {name: class_hints(role_class, name)[0] for name in names if name in given}
 
 
 class Waiting(msgspec.Struct, frozen=True):
@@ -168,7 +169,9 @@ class MovingAgent(NodeRole):
             await self._send(target, role, shipment)
             former = list(dict.fromkeys((*self._former.get(role, ()), self._node.name)))
             rounds, hold_at, since = self._read_gate(instance)
-            packed = _select_kept(type(instance.role), instance.role._pack_for_move())
+            values = instance.role._pack_for_move()
+            types = _find_kept_types(type(instance.role), values)
+            packed = {name: self._packed(values[name], hint, f"{role}: {name}") for name, hint in types.items()}
             state = MovedState(
                 snapshot, instance.main_goes_on, former, rounds, instance.was_saved, hold_at, since, packed
             )
@@ -247,15 +250,20 @@ class MovingAgent(NodeRole):
         self, shipment: Shipment, messages: list[tuple[RoleId, Any]], hint: Any, role: RoleId, channel: str
     ) -> ShippedValue:
         """Add messages to a shipment; those from this process that cannot travel become dead letters."""
-        where, sound = f"{role}.{channel}", []
-        for message in messages:
+        where = f"{role}.{channel}"
+
+        def keep_sound(part: list[tuple[RoleId, Any]]) -> list[tuple[RoleId, Any]]:
             try:
                 trial = self._shipment()  # decoded, too: an error on the other node would cost the role
-                trial.add([message], hint, where).opened(trial.segments, hint, where)
-                sound.append(message)
+                trial.add(part, hint, where).opened(trial.segments, hint, where)
+                return part
             except RolecallError as error:
+                if len(part) > 1:
+                    return [sound for message in part for sound in keep_sound([message])]
                 self._node.dead_letter("message", role, channel, error)
-        return shipment.add(sound, hint, where)
+                return []
+
+        return shipment.add(keep_sound(messages), hint, where)
 
     def _answered_late(self, instance: RoleInstance, channel: str, answers: dict[RoleId, Any]) -> None:
         """Send answers after a role that made a group call here, and has moved before they came."""
@@ -321,9 +329,8 @@ class MovingAgent(NodeRole):
         instance.arrived, arrival.main_goes_on = True, state.main_goes_on
         instance.was_saved = state.was_saved
         self._former[role] = state.former
-        for name, value in _select_kept(type(instance.role), state.packed).items():
-            [type_, *_], where = class_hints(type(instance.role), name), f"{role}: {name}"
-            setattr(instance.role, name, decode(encode(value, where=where), type_, where=where))
+        for name, hint in _find_kept_types(type(instance.role), state.packed).items():
+            setattr(instance.role, name, state.packed[name].of_type(hint, f"{role}: {name}"))
         # The counts are outdated if a checkpoint has been taken while they were in transit.
         if (gate := self._node.gate) is not None and gate.round in (arrival.since, state.since):
             gate.begun.update(state.rounds)
@@ -454,10 +461,11 @@ def _import_all(names: list[str], role: RoleId, search: Sequence[str]) -> dict[s
 
 
 def _message_types(declared: Declarations) -> dict[str, Any]:
-    """Return the types of lists of messages with senders: of each inbox, and of each event handler by its number."""
+    """Return the types of lists of messages with senders: of inboxes, event handlers and changes of members."""
     marks = [mark for marks in declared.handlers.values() for mark in marks if not mark.membership]
     types = {name: inbox.type for name, inbox in declared.inboxes.items()}
     types.update((str(number), mark.item_type) for number, mark in enumerate(marks))
+    types.update((name_changes(attribute), str) for attribute in declared.relationships)
     return {name: list[tuple[RoleId, of]] for name, of in types.items()}  # type: ignore[valid-type]
 
 

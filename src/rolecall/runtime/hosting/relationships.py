@@ -21,6 +21,8 @@ from rolecall.wire import size_bytes
 
 Roles: TypeAlias = tuple[RoleId, ...]
 Members: TypeAlias = Callable[[str], Roles]
+Change: TypeAlias = tuple[RoleId, str]
+"""A member, and whether it is `present`, or is about to `join` or `leave`."""
 
 
 class EventHandlers:
@@ -50,12 +52,37 @@ class EventHandlers:
         for attribute, handlers in changes.items():
             self._changes[attribute] = _change_queue(self._instance, handlers)
             members = self._members(attribute)  # resolved in any case, so that later changes are noticed
-            if "join" in handlers:
+            missed = brought.get(name_changes(attribute))
+            if missed is not None:
+                self._replay(attribute, missed, members, "join" in handlers)
+            elif "join" in handlers:
                 self._tell(attribute, "present", members)
 
+    def _replay(self, attribute: str, missed: list[Change], members: Roles, has_join: bool) -> None:
+        """Queue the members that a moved role knew, and the changes since, as if it had started before them."""
+        known: dict[RoleId, None] = {}
+        for role, what in missed:
+            if what == "leave":
+                known.pop(role, None)
+            else:
+                known[role] = None
+            if has_join or what != "present":
+                self._tell(attribute, what, (role,))
+        self.members_changed(attribute, *_find_differences(tuple(known), members))
+
     def queued(self) -> dict[str, list[tuple[RoleId, Any]]]:
-        """Return the events that no handler had taken when the role moved, by the number of the handler."""
-        return {str(number): events for number, handler in enumerate(self._handlers) if (events := handler.queued())}
+        """Return what no handler had taken when the role moved: events by the handler's number, and changes."""
+        events = {str(number): events for number, handler in enumerate(self._handlers) if (events := handler.queued())}
+        return events | {name_changes(attribute): self._take_changes(attribute) for attribute in self._changes}
+
+    def _take_changes(self, attribute: str) -> list[Change]:
+        """Return the members that the handlers know as present, followed by the changes that wait for them."""
+        waiting = [(call.args[1], call.args[0]) for call in self._changes[attribute].take_back()]
+        first = dict(reversed(waiting))
+        told = [
+            role for role in dict.fromkeys((*self._members(attribute), *first)) if first.get(role, "leave") == "leave"
+        ]
+        return [*((role, "present") for role in told), *waiting]
 
     def follow(self) -> None:
         """Subscribe to new members, and unsubscribe from those that have left."""
@@ -78,6 +105,11 @@ class EventHandlers:
         for handler in self._handlers:
             handler.follow(())
         self._handlers.clear()
+
+
+def name_changes(attribute: str) -> str:
+    """Return the key of a relationship's changes among the events that move with a role."""
+    return f"members of {attribute}"
 
 
 class _TopicHandler:

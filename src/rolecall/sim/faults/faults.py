@@ -6,7 +6,6 @@ by itself after so many seconds; without, another fault must undo it.
 
 from __future__ import annotations
 
-import copy
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -185,6 +184,17 @@ class FaultTarget(Protocol):
 End: TypeAlias = Callable[[], None]
 
 
+class _Outage(msgspec.Struct):
+    """The overlapping crashes that keep a node down."""
+
+    timed: int = 0
+    """How many with a `for_s` have not ended yet."""
+    is_lasting: bool = False
+    """Whether one has no `for_s`."""
+    is_restart_wanted: bool = False
+    state: StateKind = "kept"
+
+
 class Injector:
     """Applies faults to a world; where several of a kind overlap, their effect lasts until the last one ends.
 
@@ -196,7 +206,8 @@ class Injector:
         self, world: FaultTarget, loop: VirtualLoop, on_change: Callable[[str, Fault], None] = lambda what, fault: None
     ) -> None:
         self._world, self._loop, self._on_change = world, loop, on_change
-        self._crashed: dict[str, Crash] = {}
+        self._crashed: dict[str, _Outage] = {}
+        self._restarted_s: dict[str, float] = {}
         self._paused: dict[str, dict[object, None]] = defaultdict(dict)
         self._slow: dict[str, dict[object, float]] = defaultdict(dict)
         self._full: dict[str, dict[object, int]] = defaultdict(dict)
@@ -211,20 +222,23 @@ class Injector:
         if node is not None and node not in self._world.nodes:
             self._on_change("skip", fault)
             return
+        now_s = self._loop.now_s()
+        if isinstance(fault, Crash) and self._restarted_s.get(fault.node) == now_s:  # the node does not exist yet
+            self.at(math.nextafter(now_s, math.inf), fault)
+            return
         self._on_change("begin", fault)
         end = self._apply(fault)
         for_s = getattr(fault, "for_s", None)
         if end is not None and for_s is not None:
-            self._loop.at(self._loop.now_s() + for_s, None, self._end, fault, end)
+            self._loop.at(now_s + for_s, None, self._end, fault, end)
 
     def restart(self, node: str) -> None:
         """Restart a node without its state, as an engine does, unless a crash keeps it down for a given time."""
-        crash = self._crashed.get(node)
-        if crash is None and self._world.is_restarting(node):  # its crash has ended in this instant
-            return
-        if crash is None or crash.for_s is None:
-            self._crashed.pop(node, None)
-            self._world.restart(node, state="none")
+        outage = self._crashed.get(node)
+        if outage is not None and outage.timed:
+            outage.is_restart_wanted = True
+        elif outage is not None or not self._world.is_restarting(node):  # else its crash has ended in this instant
+            self._restart(node, "none")
 
     def _end(self, fault: Fault, end: End) -> None:
         self._on_change("end", fault)
@@ -236,7 +250,8 @@ class Injector:
             case Crash():
                 return self._crash(fault)
             case Restart(node):
-                self._restart(node, fault.state, self._crashed.get(node))
+                if node in self._crashed:
+                    self._restart(node, fault.state)
             case Pause(node):
                 if not self._paused[node]:
                     world.pause(node)
@@ -257,18 +272,27 @@ class Injector:
                 world.heal(fault.a, fault.b)
         return None
 
-    def _crash(self, fault: Crash) -> End | None:
-        if fault.node in self._crashed:
-            return None
-        token = self._crashed[fault.node] = copy.copy(fault)  # an object of its own: a fault may be used twice
-        self._world.crash(fault.node, how=fault.how)
-        return partial(self._restart, fault.node, fault.state, token)
+    def _crash(self, fault: Crash) -> End:
+        is_down = fault.node in self._crashed
+        outage = self._crashed.setdefault(fault.node, _Outage())
+        outage.timed += fault.for_s is not None
+        outage.is_lasting |= fault.for_s is None
+        outage.state = "none" if fault.state == "none" else outage.state
+        if not is_down:
+            self._world.crash(fault.node, how=fault.how)
+        return partial(self._end_crash, fault.node, outage)
 
-    def _restart(self, node: str, state: StateKind, crash: object | None) -> None:
-        """Restart a node, unless it has restarted since that crash."""
-        if crash is not None and self._crashed.get(node) is crash:
-            del self._crashed[node]
-            self._world.restart(node, state=state)
+    def _end_crash(self, node: str, outage: _Outage) -> None:
+        """Restart a node after the last crash of an outage, unless it has restarted since."""
+        outage.timed -= 1
+        is_over = not outage.timed and (outage.is_restart_wanted or not outage.is_lasting)
+        if is_over and self._crashed.get(node) is outage:
+            self._restart(node, outage.state)
+
+    def _restart(self, node: str, state: StateKind) -> None:
+        self._crashed.pop(node, None)
+        self._restarted_s[node] = self._loop.now_s()
+        self._world.restart(node, state=state)
 
     def _overlap(self, active: dict[object, Any], value: Any, update: Callable[[], None]) -> End:
         """Add a fault to the active ones of its kind and node; return the function that removes it."""
