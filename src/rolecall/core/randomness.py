@@ -17,7 +17,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import cache, partial, wraps
 from operator import call
@@ -411,6 +411,7 @@ class _Here(threading.local):
 
 
 _turns = _Turns()
+_exclusive = _Turns()
 _here = _Here()
 _watches: set[Watch] = set()
 
@@ -418,6 +419,7 @@ _watches: set[Watch] = set()
 def _forget_threads() -> None:
     """Begin anew in a forked process, which has one thread and generators of its own."""
     _turns.__init__()  # type: ignore[misc]
+    _exclusive.__init__()  # type: ignore[misc]
     _watches.clear()
     _here.watch = None
 
@@ -498,7 +500,7 @@ def find_watch_owner() -> Any:
 
 def must_wait() -> bool:
     """Return whether it is the turn of another thread."""
-    return _turns.is_of_another
+    return _turns.is_of_another or _exclusive.is_of_another
 
 
 @contextmanager
@@ -525,6 +527,19 @@ def taking_turns() -> Iterator[None]:
             yield
         finally:
             _turns.give()
+
+
+@contextmanager
+def running_alone() -> Iterator[None]:
+    """Run while no other thread does so, for code that shares variables. Unlike a turn, this is never lent."""
+    with ExitStack() as stack:
+        if _exclusive.take(0):
+            stack.callback(_exclusive.give)
+        else:
+            with lent():  # the other thread may need the generators to finish
+                _exclusive.take()
+                stack.callback(_exclusive.give)
+        yield
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import operator
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
 from inspect import get_annotations, ismethod
@@ -64,7 +65,7 @@ class ObjectiveContext:
         self.targets: Any = None
         self._changing = changing
         self._freeze = freeze
-        self._loaded: dict[str, tuple[object, nn.Module]] = {}
+        self._loaded: dict[str, tuple[list[Any], nn.Module]] = {}
 
     if not TYPE_CHECKING:  # type checkers would allow any attribute
 
@@ -97,14 +98,17 @@ class ObjectiveContext:
     def load_model(self, name: str) -> nn.Module | None:
         """Return the model in `state[name]`, frozen and in evaluation mode, or None if there is none yet.
 
-        Repeated calls return the same module until `state[name]` is assigned again.
+        Repeated calls return the same module until `state[name]` or one of its items is assigned again. The module
+        shares its memory with a dict of `keep_model`, so that an update in place, as of a moving average, changes both.
         """
         if (values := self.state.get(name)) is None:
             return None
         if not isinstance(values, Mapping):
             raise CallerError(f"context.state[{name!r}] is not a model. Store one with context.keep_model(name, net).")
-        if name not in self._loaded or self._loaded[name][0] is not values:
-            self._loaded[name] = values, self._freeze(values.torch() if isinstance(values, Tensors) else values)
+        parts = [values] if isinstance(values, Tensors) else [values, *values.values()]
+        before = self._loaded[name][0] if name in self._loaded else []
+        if len(before) != len(parts) or not all(map(operator.is_, before, parts)):
+            self._loaded[name] = parts, self._freeze(values.torch() if isinstance(values, Tensors) else values)
         return self._loaded[name][1]
 
 

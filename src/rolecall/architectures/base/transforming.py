@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 import numpy as np
@@ -59,6 +59,8 @@ class Transforming(rc.Extension):
             if change is not given and not change.isfinite() and given.isfinite():
                 culprit = type(transform).__name__
             state = {name: value.item() if isinstance(value, np.generic) else value for name, value in state.items()}
+            if odd := [name for name in state if not isinstance(cast(object, name), str)]:
+                raise CallerError(f"{where}: context.state has the key {odd[0]!r}, which cannot be kept. Use a string.")
             if odd := [name for name, value in state.items() if not isinstance(value, Tensors | int | float)]:
                 raise CallerError(f"{where}: context.state[{odd[0]!r}] cannot be kept. Store rc.Tensors or a number.")
             if state and not (given.isfinite() and change.isfinite()) and not all(map(_is_finite, state.values())):
@@ -99,6 +101,7 @@ def _call_transform(
     found: object = call_part(transform, "Use context.rng", getattr(transform, stage), given, context)
     hint = "Return rc.Tensors of the same names and shapes, as change.like(vector) does."
     if not isinstance(found, Tensors):
+        hint += " A transform cannot exclude an update; a rule (rule=) can." if found is None else ""
         raise CallerError(f"{where} returned a {type(found).__name__}. {hint}")
     if found is given:
         return change

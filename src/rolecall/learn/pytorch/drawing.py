@@ -27,6 +27,7 @@ from rolecall.core.randomness import (
     after_job,
     find_watch_owner,
     must_wait,
+    running_alone,
     unwatched,
 )
 from rolecall.learn.pytorch.internals import announce_default_generator, announce_settings, wrap_batch_reads
@@ -60,7 +61,7 @@ class DrawPolicy:
     | `unlikely` | in parallel; a trial pass drew nothing | a warning, since other code may use them meanwhile |
     | `trial` | in turns, until one has ended | `turns` follows |
     | `parallel` | in parallel, but not during a turn | `turns` follows, and the job is repeated |
-    | `turns` | one at a time | |
+    | `turns` | one after the other, since they may share variables too | |
 
     Args:
         subject: the code, as a message names it.
@@ -110,6 +111,7 @@ class DrawStream:
         self._policy, self._key = policy, (seed, purpose)
         self._mode, self._reason = policy.mode, policy.reason
         self.may_draw = self._mode not in ("none", "unlikely")
+        self._is_exclusive = self._mode == "turns"
         self._unseeded: tuple[str, ...] = ()
         if self._mode in ("trial", "parallel") and not on_cpu:
             if self._mode == "parallel" and not has_items:  # setting their states for each batch takes 0.3 ms
@@ -132,6 +134,12 @@ class DrawStream:
         is_idle = self._is_drawing or (self._mode == "none" and not self._reads_apart)
         return nullcontext() if is_idle else self._draw()
 
+    def excluding_others(self) -> AbstractContextManager[None]:
+        """Keep other jobs that may share variables with this one from running, also between two `drawing()`."""
+        if self._mode == "turns" and must_wait():
+            _report_turns(self._policy.subject, self._reason)
+        return running_alone() if self._is_exclusive else nullcontext()
+
     def reading(self) -> AbstractContextManager[None]:
         """Have what is read draw from this stream; to be called within `drawing()`."""
         if not self._reads_apart:
@@ -143,9 +151,7 @@ class DrawStream:
         policy, self._is_drawing = self._policy, True
         try:
             if self._mode == "turns":
-                if must_wait():
-                    _report_turns(policy.subject, self._reason)
-                with self._private.drawing(), Watch(self._unseeded) as watch:
+                with self.excluding_others(), self._private.drawing(), Watch(self._unseeded) as watch:
                     yield
             elif self._mode == "trial":
                 with self._private.drawing(), Watch(_WATCHED["trial"], owner=self) as watch:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
+from itertools import chain
 from typing import Any, cast
 
 import torch
@@ -105,7 +106,10 @@ class Minimization:
         self._earlier_hooks = [(each, set(each)) for layer in self._net.modules() for each in list_hook_tables(layer)]
         for objective in self._select("on_start"):
             with self._drawing():
-                objective.on_start(self._net, self.context)
+                returned = cast(Any, objective).on_start(self._net, self.context)
+            if isinstance(returned, nn.Module) and not any(returned is layer for layer in self._net.modules()):
+                where = f"{type(objective).__name__}.on_start"
+                raise CallerError(f"{where} returned another module, which is not trained. Change `net` in place.")
             if self._net.training:  # `net.eval()` serves a pass over the data, not the training that follows
                 self.evaluating.update(layer for layer in training if not layer.training)
             for layer in training:
@@ -201,8 +205,22 @@ def _freeze(
     for name, parameter in module.named_parameters():
         if name not in frozen:
             parameter.requires_grad_(False)
+    _share_memory(module, {name: value for name, value in values.items() if name in copied}, net)
     module.eval()
     for layer in module.modules():
         if isinstance(layer, nn.TransformerEncoder):
             layer.use_nested_tensor = False  # that path gives zeros for padding, unlike `net` in training
     return module
+
+
+def _share_memory(module: nn.Module, values: Mapping[str, torch.Tensor], net: nn.Module) -> None:
+    """Make `values` the memory of a module's tensors, except those of `net`, which would change with its training."""
+    if not values:
+        return
+    trained = {each.data_ptr() for each in chain(net.parameters(), net.buffers()) if not each.is_sparse}
+    for name, own in chain(module.named_parameters(remove_duplicate=False), module.named_buffers()):
+        value = values.get(name)
+        if value is None or own.is_sparse or value.data_ptr() in trained:
+            continue
+        if (type(value), value.dtype, value.device, value.shape) == (torch.Tensor, own.dtype, own.device, own.shape):
+            own.data = value.detach()

@@ -6,7 +6,7 @@ import copy
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
@@ -500,7 +500,11 @@ class TorchModel:
 
             context.state.update(unpack_state(memory, context.device))
         self._prepare(params, data)
-        with self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent:
+        stream = self._batching.stream_for_objectives(objectives, context.seed) if objectives else None
+        with (
+            self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent,
+            stream.excluding_others() if stream else nullcontext(),
+        ):
             module, minimization = lent.module, None
             if objectives or mu:
                 from rolecall.learn.pytorch.lightning import is_lightning_module
@@ -508,7 +512,6 @@ class TorchModel:
 
                 template, entries = self._module, self._entries
                 start = objective.received if isinstance(objective, ObjectiveCall) else None
-                stream = self._batching.stream_for_objectives(objectives, context.seed)
                 minimization = Minimization(
                     objectives, mu, module, template, entries, params, context, len(data), start, stream
                 )
