@@ -85,6 +85,11 @@ class Role(Configurable, metaclass=ABCMeta):
     lockstep: ClassVar[bool] = True
     movable: ClassVar[bool] = True
     activate_on_call: ClassVar[bool] = False
+    _kept_in_snapshots: ClassVar[tuple[str, ...]] = ()
+    """Attributes that checkpoints, restarts and moves keep, although they are no part of the role's public state.
+
+    They add to those of base classes, have a default in the class, and hold numbers, text or sequences of these.
+    """
     _kept_in_moves: ClassVar[tuple[str, ...]] = ()
     """Attributes that a move keeps but a checkpoint must not, such as the members of a running group.
 

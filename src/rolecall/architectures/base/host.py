@@ -11,6 +11,7 @@ import anyio
 
 import rolecall as rc
 from rolecall.core.context import Priority, prioritized
+from rolecall.core.ids import matches
 from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import RESTARTING
@@ -118,6 +119,11 @@ def explain_silence(role: rc.Role, who: rc.RoleId) -> str:
 def is_lost(role: rc.Role, who: rc.RoleId) -> bool:
     """Return whether another role has ended; no relationship needs to name it."""
     return _get_host(role).node.directory.loss(who) is not None
+
+
+def is_named(role: rc.Role, relationship: str, who: str) -> bool:
+    """Return whether a relationship of a role names another role, which need not be alive."""
+    return any(matches(pattern, who) for pattern in _get_host(role).relations._patterns(relationship))
 
 
 def measure_silence(role: rc.Role, who: rc.RoleId) -> float:

@@ -67,10 +67,11 @@ class Tolerant(rc.Role):
     _warned: frozenset[tuple[rc.RoleId, str]] = frozenset()
     _first_with: Mapping[str, rc.RoleId] = {}
     """The member whose warning has explained each mistake."""
-    _last_called = 0
-    _most_called: int = 0
+    _last_called: int = 0
+    _most_called = 0
     """The largest number of members that a round has called."""
-    _kept_in_moves = ("_most_called",)
+    _kept_in_snapshots = ("_most_called",)
+    _kept_in_moves = ("_last_called",)
     _empty_rounds = 0
 
     def patient(self, members: rc.Group[Member]) -> rc.Group[Member]:

@@ -66,7 +66,7 @@ def _restore_closed(run: RunState, role: RoleId, saved: TypedValue) -> ClosedRol
         made = hosting.role_class(**hosting.options)
     except Exception:
         return None
-    if snapshot.elements is not None or snapshot.extra is not None:
+    if snapshot.elements is not None or snapshot.extra is not None or snapshot.attributes:
         return None
     if (declared := declarations(hosting.role_class).state) is not None:
         declared.write(made, copy.deepcopy(snapshot.state))

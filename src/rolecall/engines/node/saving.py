@@ -106,7 +106,8 @@ class RoleStates:
             if is_arriving or (is_new and instance.hosting.snapshot is None):
                 continue
             snapshot = instance.snapshot()
-            if snapshot.state is not None or snapshot.extra is not None or snapshot.draws or snapshot.elements:
+            has_state = snapshot.state is not None or snapshot.extra is not None
+            if has_state or snapshot.draws or snapshot.elements or snapshot.attributes:
                 instance.was_saved = True
             if instance.was_saved:
                 made_of = snapshot_type(type(instance.role))

@@ -81,6 +81,11 @@ def _is_passive(cls: type[Role]) -> bool:
     return cls.activate_on_call and not has_hooks and not declarations(cls).handlers
 
 
+@lru_cache(maxsize=256)
+def _list_kept(cls: type[Role]) -> tuple[str, ...]:
+    return tuple(name for base in cls.__mro__ for name in vars(base).get("_kept_in_snapshots", ()))
+
+
 class QueuedMessages(msgspec.Struct):
     """The messages and events that a role had not taken when it moved, by inbox and by event handler, with senders."""
 
@@ -606,8 +611,9 @@ class RoleInstance(ElementOwner):
 
     def snapshot_with(self, contents: ElementContents | None) -> RoleSnapshot[Any, Any]:
         """Return a snapshot with element contents that have been captured already."""
-        state, extra = copy.deepcopy((self.state_value(), self.role.snapshot()))
-        return RoleSnapshot(state=state, extra=extra, draws=dict(self.draws), elements=contents)
+        kept = {name: getattr(self.role, name) for name in _list_kept(type(self.role)) if name in vars(self.role)}
+        state, extra, kept = copy.deepcopy((self.state_value(), self.role.snapshot(), kept))
+        return RoleSnapshot(state=state, extra=extra, draws=dict(self.draws), elements=contents, attributes=kept)
 
     def restore(self, snapshot: RoleSnapshot[Any, Any]) -> None:
         """Restore the state in a snapshot, which may be used again; the elements have been restored before.
@@ -624,5 +630,10 @@ class RoleInstance(ElementOwner):
         if declared is not None:
             declared.write(self.role, state)
         self.draws.update(snapshot.draws)
+        for name in _list_kept(type(self.role)):
+            if name in snapshot.attributes:
+                setattr(self.role, name, copy.deepcopy(snapshot.attributes[name]))
+            else:
+                vars(self.role).pop(name, None)
         if extra is not None:
             self.role.restore(extra)

@@ -98,12 +98,14 @@ class RoleSnapshot(msgspec.Struct, Generic[S, E], frozen=True, kw_only=True):
         extra: what the role's `snapshot()` returned.
         draws: how often the role has used each of its sequences of random numbers.
         elements: the contents of its elements, or None if they are as they were built.
+        attributes: those of `Role._kept_in_snapshots` that have been assigned.
     """
 
     state: S
     extra: E
     draws: dict[str, int] = {}
     elements: ElementContents | None = None
+    attributes: dict[str, Any] = {}
 
 
 class _PartContent(msgspec.Struct, frozen=True):

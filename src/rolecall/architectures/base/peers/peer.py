@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import ClassVar
@@ -10,7 +11,7 @@ from typing import ClassVar
 import anyio
 
 import rolecall as rc
-from rolecall.architectures.base.host import align_with_checkpoints
+from rolecall.architectures.base.host import align_with_checkpoints, is_named
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica
 from rolecall.architectures.base.peers.changing_graphs import ChangingGraph, present_among
 from rolecall.architectures.base.peers.exchange import RoundExchange
@@ -76,6 +77,8 @@ class GraphPeer(Peer):
     peer_replicas: rc.Group[RejoiningReplica] = rc.many("neighbours")
     changing_graph: ChangingGraph | LabelOverlay | None = rc.element(optional=True)
     uses_changing_graph = True
+    _neighbours_seen: Sequence[str] = ()
+    _kept_in_snapshots = ("_neighbours_seen",)
 
     async def setup(self) -> None:
         await super().setup()
@@ -91,8 +94,17 @@ class GraphPeer(Peer):
         if isinstance(graph, ChangingGraph):
             senders = graph.senders_to(self, round)
         else:
-            senders = set(overlay[self.id]) if graph and overlay else {*present, *self._absences.missing} - {self.id}
+            senders = set(overlay[self.id]) if graph and overlay else self._recall_neighbours()
         return sum(who not in present or self.is_out_of_step(who, round) for who in senders - counted)
+
+    def _recall_neighbours(self) -> set[rc.RoleId]:
+        """Return all neighbours that the peer has had, also before a resume, unless that has changed the graph."""
+        known = {*self.neighbours, *self._absences.missing}
+        known.update(
+            rc.RoleId(who) for who in self._neighbours_seen if who not in known and is_named(self, "neighbours", who)
+        )
+        self._neighbours_seen = sorted(known)
+        return known - {self.id}
 
     async def neighbours_in(self, round: int) -> rc.Group[GraphPeer]:
         """Return the live neighbours to send to in a round (counted from 0)."""

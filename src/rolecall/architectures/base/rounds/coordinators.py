@@ -58,6 +58,7 @@ class RoundCoordinator(RoundHooks):
     model: Parametric = rc.element()
     state = rc.State(FederationState)
     _most_clients = _skipped_in_a_row = 0
+    _kept_in_snapshots = ("_most_clients", "_skipped_in_a_row")
 
     rounds: int = options.ROUNDS
 
@@ -89,6 +90,8 @@ class RoundCoordinator(RoundHooks):
         if (clients := self._get_all_clients()) is None:
             return
         self._most_clients = max(self._most_clients, count := len(clients))
+        if "_last_called" not in vars(self) and count == self._most_clients:  # a resume may select fewer on purpose
+            self._most_called = 0
         if count >= (needed := min(self._count_needed_clients(count), self._most_clients)):
             return
         if not count:

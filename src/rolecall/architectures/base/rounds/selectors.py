@@ -58,7 +58,7 @@ class CyclicSelector(_ShareSelector):
 
     _next: tuple[int, int, rc.RoleId | None] = (0, 0, None)
     """The next round, with the index and the id of its first client. The id finds it if the list has changed."""
-    _kept_in_moves = ("_next",)
+    _kept_in_snapshots = ("_next",)
 
     @rc.service
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:

@@ -227,9 +227,13 @@ class OnDemandValidator(ClientValidator):
     It asks only the first client and those that train, until one of them has held-out data; from then on it asks all.
     """
 
+    _asks_all = False
+    _kept_in_snapshots = ("_asks_all",)
+
     async def select_testers(self) -> rc.Group[LocalTester]:
         await self._ask_who_holds_out((*self.testers.ids[:1], *self._selected))
-        return await super().select_testers() if any(self._holds_out.values()) else self.testers.only(())
+        self._asks_all = self._asks_all or any(self._holds_out.values())
+        return await super().select_testers() if self._asks_all else self.testers.only(())
 
 
 class LeafValidator(ClientValidator):
