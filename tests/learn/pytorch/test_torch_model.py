@@ -863,6 +863,7 @@ def test_a_scripted_module_is_refused_since_its_copies_do_not_train() -> None:
 
 
 TESTING_THREADS: set[int] = set()
+note_thread = TESTING_THREADS.add  # a visible write to a global variable would make the test use one thread
 
 
 class Watched(nn.Linear):
@@ -875,7 +876,7 @@ class Watched(nn.Linear):
         self.remembers = remembers
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        TESTING_THREADS.add(threading.get_ident())
+        note_thread(threading.get_ident())
         if self.remembers:
             self.calls += 1
         return super().forward(x + self.calls)

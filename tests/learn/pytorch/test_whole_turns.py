@@ -11,16 +11,17 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import fedavg, gossip
 from rolecall.learn import Objective, TorchModel
+from rolecall.learn.pytorch.shared_state import find_shared_state
 
 shared = {}
 
 
-def run(engine, objective=None, **functions):
+def run(engine, objective=None, module=nn.Linear, **functions):
     torch.manual_seed(0)
     data = [TensorDataset(torch.randn(32, 6), torch.randint(0, 3, (32,))) for _ in range(3)]
-    model = TorchModel(nn.Linear(6, 3), **functions)
+    model = TorchModel(module(6, 3), **functions)
     app = fedavg.app(model, data, test=data[0], rounds=2, batch_size=8, objective=objective)
     return rc.run_sync(app, engine=engine, seed=1)
 
@@ -48,10 +49,90 @@ def train(net, loader, context):
         optimizer.step()
 
 
-@pytest.mark.parametrize("code", [{"objective": Calibrated()}, {"train": train}], ids=["objective", "train"])
-@pytest.mark.parametrize("declared", [{}, {"uses_rng": True}], ids=["detected", "declared"])
-def test_threads_give_the_model_of_one_client_after_the_other(code, declared):
-    assert run("local", **code, **declared).final.distance(run("sim", **code, **declared).final) < 1e-6
+def loss(outputs, targets):
+    shared["targets"] = targets
+    time.sleep(0.01)
+    return cross_entropy(outputs, shared["targets"])
+
+
+class Centered(nn.Linear):
+    def forward(self, inputs):
+        shared["mean"] = inputs.mean(0)
+        time.sleep(0.01)
+        return super().forward(inputs - shared["mean"])
+
+
+class Momentum(torch.optim.SGD):
+    """Keeps its buffers where no scan of the code finds them."""
+
+    buffers = {}
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, lr)
+        self.buffers.clear()
+
+    def step(self):
+        time.sleep(0.01)
+        for number, parameter in enumerate(self.param_groups[0]["params"]):
+            parameter.grad = self.buffers[number] = parameter.grad + 0.9 * self.buffers.get(number, 0)
+        super().step()
+
+
+CODE = {"objective": Calibrated(), "train": train, "loss": loss, "module": Centered, "optimizer": Momentum}
+
+
+@pytest.mark.parametrize(
+    ("name", "uses_rng"), [*((name, None) for name in CODE if name != "optimizer"), *((name, True) for name in CODE)]
+)
+def test_threads_give_the_model_of_one_client_after_the_other(name, uses_rng):
+    options = {name: CODE[name], "uses_rng": uses_rng}
+    assert run("local", **options).final.distance(run("sim", **options).final) < 1e-6
+
+
+class Stopper:
+    def __call__(self, value):
+        self.best = value
+
+
+class Schedule:
+    lr = 0.1
+
+
+stopper, scaler = Stopper(), torch.amp.GradScaler("cpu")
+
+
+def call_stopper(net, loader, context):
+    stopper(1.0)
+
+
+def assign_class_attribute(net, loader, context):
+    Schedule.lr *= 0.5
+
+
+def update_scaler(net, loader, context):
+    scaler.update()
+
+
+def fill_keyword_default(net, loader, context, *, seen=[]):  # noqa: B006
+    seen.append(context.round)
+
+
+@pytest.mark.parametrize("function", [call_stopper, assign_class_attribute, update_scaler, fill_keyword_default])
+def test_indirect_writes_are_found(function):
+    assert find_shared_state(function) is not None
+
+
+def test_training_and_tests_with_frozen_layers_do_not_wait_for_each_other():
+    def evaluate(net, loader, context):
+        time.sleep(0.02)
+        return {"loss": 0.0}
+
+    net = nn.Sequential(nn.Linear(6, 6).requires_grad_(False), nn.Linear(6, 3))
+    # A lone sample in a last batch makes a client try the module while it trains.
+    data = [TensorDataset(torch.zeros(size, 6), torch.zeros(size, dtype=torch.long)) for size in (*[320] * 5, 321)]
+    model = TorchModel(net, evaluate=evaluate, uses_rng=True)
+    app = gossip.app(model, data, test=data[0], objective=Calibrated(), rounds=2, test_every=1, local_steps=10)
+    assert rc.run_sync(app, seed=7).last("round") == 2
 
 
 def evaluate(net, loader, context):

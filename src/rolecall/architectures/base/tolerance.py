@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from inspect import getattr_static
-from typing import Any, Final, TypeVar, cast
+from typing import Any, ClassVar, Final, TypeVar, cast
 
 import rolecall as rc
 from rolecall.architectures.base.building.needs import Need, find_needs
@@ -70,7 +70,7 @@ class Tolerant(rc.Role):
     _last_called: int = 0
     _most_called = 0
     """The largest number of members that a round has called."""
-    _kept_in_snapshots = ("_most_called",)
+    _kept_in_snapshots: ClassVar[tuple[str, ...]] = ("_most_called",)
     _kept_in_moves = ("_last_called",)
     _empty_rounds = 0
 

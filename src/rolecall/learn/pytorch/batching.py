@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -17,7 +17,7 @@ from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import resolve_batch_size
 from rolecall.learn.pytorch.devices import CPU, Device, device_here
-from rolecall.learn.pytorch.drawing import DrawPolicy, DrawStream
+from rolecall.learn.pytorch.drawing import DrawPolicy, DrawStream, exclude_others
 from rolecall.learn.pytorch.heads import HeadWatch
 from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
@@ -55,13 +55,16 @@ class Batching:
         for training in (True, False):
             subject = self._name_job(training)
             if uses_rng is not None:
-                self._draws[training] = DrawPolicy(subject, "turns" if uses_rng else "none")
+                self._draws[training] = DrawPolicy(subject, "turns" if uses_rng else "none", shares_state=uses_rng)
             elif has_hooks(module):
-                self._draws[training] = DrawPolicy(subject, "turns", "runs hooks, which may write to global variables")
+                self._draws[training] = DrawPolicy.for_shared_state(
+                    subject, "runs hooks, which may write to global variables"
+                )
             elif own.get(training) is module:
-                self._draws[training] = DrawPolicy(subject, "turns", "uses Lightning, which is not thread-safe")
+                self._draws[training] = DrawPolicy.for_shared_state(subject, "uses Lightning, which is not thread-safe")
             elif training in own:
                 self._draws[training] = _choose_policy(DrawPolicy(subject, "trial"), module, own[training])
+        self._unscanned = {True, False}.difference(self._draws)
         self._repairs: dict[str, InputRepairs] = {}
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
@@ -142,12 +145,28 @@ class Batching:
 
     def stream_for_objectives(self, objectives: Sequence[object], seed: int) -> DrawStream:
         """Return where objectives draw from, so that they do not change the batches or the dropout of training."""
+        policy = self._choose_for_objectives(objectives)
+        return DrawStream(policy, seed, _OBJECTIVES, on_cpu=device_here(self._device) == CPU)
+
+    def _choose_for_objectives(self, objectives: Sequence[object]) -> DrawPolicy:
         subject = f"The objective {' or '.join(type(each).__name__ for each in objectives)}"
         if subject not in self._draws:
-            policy = DrawPolicy(subject, "turns" if self.settings[0] else "trial")
+            policy = DrawPolicy.for_shared_state(subject) if self.settings[0] else DrawPolicy(subject, "trial")
             is_declared = self.settings[0] is not None
             self._draws.setdefault(subject, policy if is_declared else _choose_policy(policy, None, *objectives))
-        return DrawStream(self._draws[subject], seed, _OBJECTIVES, on_cpu=device_here(self._device) == CPU)
+        return self._draws[subject]
+
+    def exclude_others(
+        self, code: Iterable[object], objectives: Sequence[object] = (), *, training: bool
+    ) -> AbstractContextManager[None]:
+        """Return the context of a whole training or test; `code` is what the built-in loop calls beside the module."""
+        if training in self._unscanned:
+            classes = dict.fromkeys(map(type, self._module.modules()))
+            if (reason := find_shared_state(*code, *classes, only_writes=True)) is not None:
+                self._draws[training] = DrawPolicy.for_shared_state(self._name_job(training), reason)
+            self._unscanned.discard(training)
+        policies = [self._draws[training]] if training in self._draws else []
+        return exclude_others([*policies, self._choose_for_objectives(objectives)] if objectives else policies)
 
     def _name_job(self, training: bool) -> str:
         return f"{'Training' if training else 'Testing'} {type(self._module).__name__}"
@@ -246,7 +265,7 @@ def _choose_policy(policy: DrawPolicy, module: nn.Module | None, *code: object) 
     """Return a policy of turns if the classes of a module or other code share state between calls; else `policy`."""
     classes = dict.fromkeys(map(type, module.modules())) if module is not None else ()
     reason = find_shared_state(*code, *classes)
-    return policy if reason is None else DrawPolicy(policy.subject, "turns", reason)
+    return policy if reason is None else DrawPolicy.for_shared_state(policy.subject, reason)
 
 
 def has_hooks(module: nn.Module) -> bool:

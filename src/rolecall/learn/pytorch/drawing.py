@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cached_property, partial, wraps
 from inspect import isfunction
@@ -61,15 +61,16 @@ class DrawPolicy:
     | `unlikely` | in parallel; a trial pass drew nothing | a warning, since other code may use them meanwhile |
     | `trial` | in turns, until one has ended | `turns` follows |
     | `parallel` | in parallel, but not during a turn | `turns` follows, and the job is repeated |
-    | `turns` | one after the other, since they may share variables too | |
+    | `turns` | one at a time | |
 
     Args:
         subject: the code, as a message names it.
         reason: why it takes turns, unless the user has asked for that.
+        shares_state: the code may share variables between its jobs, which must then not interrupt each other.
     """
 
-    def __init__(self, subject: str, mode: Mode, reason: str = "") -> None:
-        self.subject, self.mode, self.reason = subject, mode, reason
+    def __init__(self, subject: str, mode: Mode, reason: str = "", *, shares_state: bool = False) -> None:
+        self.subject, self.mode, self.reason, self.shares_state = subject, mode, reason, shares_state
         self.has_stalled = False
 
     def __deepcopy__(self, memo: object) -> Self:
@@ -81,6 +82,11 @@ class DrawPolicy:
         if shared := [name for name in used if name in _OF_HOST]:
             return cls(subject, "turns", f"uses {_describe(shared)}")
         return cls(subject, "parallel" if used else "unlikely")
+
+    @classmethod
+    def for_shared_state(cls, subject: str, reason: str = "") -> Self:
+        """Return the policy for code whose jobs may share variables."""
+        return cls(subject, "turns", reason, shares_state=True)
 
     def end_trial(self) -> None:
         """Let further jobs run in parallel, unless one has used a shared generator."""
@@ -111,7 +117,6 @@ class DrawStream:
         self._policy, self._key = policy, (seed, purpose)
         self._mode, self._reason = policy.mode, policy.reason
         self.may_draw = self._mode not in ("none", "unlikely")
-        self._is_exclusive = self._mode == "turns"
         self._unseeded: tuple[str, ...] = ()
         if self._mode in ("trial", "parallel") and not on_cpu:
             if self._mode == "parallel" and not has_items:  # setting their states for each batch takes 0.3 ms
@@ -134,12 +139,6 @@ class DrawStream:
         is_idle = self._is_drawing or (self._mode == "none" and not self._reads_apart)
         return nullcontext() if is_idle else self._draw()
 
-    def excluding_others(self) -> AbstractContextManager[None]:
-        """Keep other jobs that may share variables with this one from running, also between two `drawing()`."""
-        if self._mode == "turns" and must_wait():
-            _report_turns(self._policy.subject, self._reason)
-        return running_alone() if self._is_exclusive else nullcontext()
-
     def reading(self) -> AbstractContextManager[None]:
         """Have what is read draw from this stream; to be called within `drawing()`."""
         if not self._reads_apart:
@@ -151,7 +150,9 @@ class DrawStream:
         policy, self._is_drawing = self._policy, True
         try:
             if self._mode == "turns":
-                with self.excluding_others(), self._private.drawing(), Watch(self._unseeded) as watch:
+                if must_wait():
+                    _report_turns(policy.subject, self._reason)
+                with self._private.drawing(), Watch(self._unseeded) as watch:
                     yield
             elif self._mode == "trial":
                 with self._private.drawing(), Watch(_WATCHED["trial"], owner=self) as watch:
@@ -211,6 +212,15 @@ class DrawStream:
                 yield
             finally:
                 self.generator.set_state(torch.get_rng_state())
+
+
+def exclude_others(policies: Iterable[DrawPolicy]) -> AbstractContextManager[None]:
+    """Return the context of a whole job with these policies. Enter it first: its holder may wait for other locks."""
+    if (policy := next((each for each in policies if each.shares_state), None)) is None:
+        return nullcontext()
+    if must_wait():
+        _report_turns(policy.subject, policy.reason)
+    return running_alone()
 
 
 def _reading_here() -> AbstractContextManager[None]:

@@ -36,7 +36,7 @@ class Criterion:
     """The label of samples that add nothing to the loss of a tensor of scores, if there is one."""
 
     def __init__(self, name: str, function: Loss) -> None:
-        self.name, self._function = name, function
+        self.name, self.function = name, function
         self.is_sum = _option(function, "reduction") == "sum"
         """Whether the loss of a batch is the sum of those of its parts, and not their mean."""
 
@@ -46,7 +46,7 @@ class Criterion:
             outputs = self._scores(outputs, targets)
         outputs, targets = self.fitted(outputs, targets)
         try:
-            value = self._function(outputs, targets)
+            value = self.function(outputs, targets)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
             raise self._error(self._cause(error, outputs, targets)) from error
         return self._single(value)
@@ -55,13 +55,13 @@ class Criterion:
         """Return the loss with its own tensors, such as the weights of classes, on a device."""
         if device.type == "cpu":
             return self
-        moved, function = copy.copy(self), self._function
+        moved, function = copy.copy(self), self.function
         if isinstance(function, nn.Module):
-            moved._function = copy.deepcopy(function).to(device)
+            moved.function = copy.deepcopy(function).to(device)
         elif isinstance(function, functools.partial):
             named = function.keywords.items()
             given = {name: value.to(device) if isinstance(value, torch.Tensor) else value for name, value in named}
-            moved._function = functools.partial(function.func, *function.args, **given)
+            moved.function = functools.partial(function.func, *function.args, **given)
         return moved
 
     def for_batch(self, inputs: Any, targets: Any) -> Criterion:
@@ -77,7 +77,7 @@ class Criterion:
         tokens = tokens[0] if isinstance(tokens, tuple) else tokens
         if not isinstance(tokens, torch.Tensor) or tokens.shape != targets.shape:
             return self
-        ignored = _option(self._function, "ignore_index")
+        ignored = _option(self.function, "ignore_index")
         are_inputs = (targets == tokens) | (targets == (-100 if ignored is None else ignored))
         return NextToken(self) if bool(are_inputs.all()) else self
 
@@ -134,7 +134,7 @@ class Criterion:
     def _as_classes(self, outputs: torch.Tensor, targets: torch.Tensor) -> Classes | None:
         """Return the loss that knows about classes, where outputs and targets look like scores and labels."""
         dim = None if targets.is_floating_point() else _class_dim(outputs, targets)
-        return None if dim is None or outputs.shape[dim] == 1 else Classes(self.name, self._function)
+        return None if dim is None or outputs.shape[dim] == 1 else Classes(self.name, self.function)
 
     def _cause(self, error: Exception, outputs: torch.Tensor, targets: torch.Tensor) -> str:
         """Return a sentence about what made the function fail."""
@@ -181,7 +181,7 @@ class Classes(Criterion):
         return (outputs.flatten(0, -2), targets.flatten()) if dim != 1 else (outputs, targets)
 
     def counted(self, outputs: Any, targets: Any, samples: int) -> float:
-        weights = _option(self._function, "weight")
+        weights = _option(self.function, "weight")
         if weights is not None or self.is_sum:
             outputs, targets = self.fitted(scores(outputs), targets)
             if outputs.shape == targets.shape:  # probabilities
@@ -257,7 +257,7 @@ class OwnLoss(Criterion):
     def __init__(self, *, has_token_scores: bool = False) -> None:
         super().__init__("cross_entropy", F.cross_entropy)
         self._has_token_scores = has_token_scores
-        self._classes = _AssumedClasses(self.name, self._function)
+        self._classes = _AssumedClasses(self.name, self.function)
         self.ignored_label = self._classes.ignored_label
 
     def __call__(self, outputs: Any, targets: Any) -> torch.Tensor:
@@ -289,7 +289,7 @@ class NextToken(Criterion):
     """
 
     def __init__(self, loss: Criterion) -> None:
-        super().__init__(loss.name, loss._function)
+        super().__init__(loss.name, loss.function)
         self._loss = loss
 
     def __call__(self, outputs: Any, targets: Any) -> torch.Tensor:

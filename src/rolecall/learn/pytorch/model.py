@@ -6,7 +6,7 @@ import copy
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
@@ -500,10 +500,9 @@ class TorchModel:
 
             context.state.update(unpack_state(memory, context.device))
         self._prepare(params, data)
-        stream = self._batching.stream_for_objectives(objectives, context.seed) if objectives else None
         with (
+            self._batching.exclude_others((self._loss.function, self._optimizer), objectives, training=True),
             self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent,
-            stream.excluding_others() if stream else nullcontext(),
         ):
             module, minimization = lent.module, None
             if objectives or mu:
@@ -512,6 +511,7 @@ class TorchModel:
 
                 template, entries = self._module, self._entries
                 start = objective.received if isinstance(objective, ObjectiveCall) else None
+                stream = self._batching.stream_for_objectives(objectives, context.seed)
                 minimization = Minimization(
                     objectives, mu, module, template, entries, params, context, len(data), start, stream
                 )
@@ -890,12 +890,15 @@ class TorchModel:
         has_functions = bool(self._batching.settings[1])
         return FrozenWeights(self._module, self._entries.changing, has_functions=has_functions, is_private=is_private)
 
-    def _borrowed(
-        self, params: Tensors, data: Dataset, *, may_write: bool = False
-    ) -> AbstractContextManager[nn.Module]:
+    @contextmanager
+    def _borrowed(self, params: Tensors, data: Dataset, *, may_write: bool = False) -> Iterator[nn.Module]:
         """Return a copy of the module in the state `params`, the calling thread's own for as long."""
         self._prepare(params, data)
-        return self._copies.borrowed(params, self._device_here, may_write=may_write)
+        with (
+            self._batching.exclude_others((self._loss.function,), training=False),
+            self._copies.borrowed(params, self._device_here, may_write=may_write) as module,
+        ):
+            yield module
 
     def _prepare(self, params: Tensors, data: Dataset) -> None:
         """Check the arguments of a computation, and make the model and this thread ready for it."""

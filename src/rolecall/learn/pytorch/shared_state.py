@@ -1,7 +1,7 @@
 """Finds what a user's code shares between its calls, so that these must not run in parallel or be repeated.
 
 It follows the global and enclosing names of functions, their attributes, and the user's functions and classes that they
-lead to. It does not see aliases, or what installed packages do; `uses_rng=True` is for those.
+lead to. It does not see aliases, caches, or what installed packages do; `uses_rng=True` is for those.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from rolecall.core.annotations import list_codes
 from rolecall.core.randomness import is_packaged
 
 _STATEFUL: Final = (
-    *(torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.Generator, Iterator),
+    *(torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler, torch.Generator, Iterator),
     *(random.Random, np.random.RandomState, np.random.Generator),
     *(type(threading.Lock()), type(threading.RLock()), threading.Semaphore, threading.Condition),
 )
@@ -42,8 +42,11 @@ _ITEMS_MAX: Final = 20
 _MISSING: Final = object()
 
 
-def find_shared_state(*roots: object) -> str | None:
-    """Return what these functions, objects or classes do to something that all their calls share; None if nothing."""
+def find_shared_state(*roots: object, only_writes: bool = False) -> str | None:
+    """Return what these functions, objects or classes do to something that all their calls share; None if nothing.
+
+    With `only_writes`, the mere use of an object that has a state, such as a frozen teacher in a loss, does not count.
+    """
     waiting = deque[tuple[object, object]]((root, None) for root in roots)
     seen: dict[int, object] = {}
     while waiting and len(seen) < _VISITS_MAX:
@@ -56,14 +59,14 @@ def find_shared_state(*roots: object) -> str | None:
             for name, found, is_written in _list_uses(value, owner) if _is_users(value) else ():
                 if is_written:
                     return f"writes to `{name}`, which all clients share"
-                if _is_stateful(found):
+                if not only_writes and _is_stateful(found):
                     return f"uses `{name}`, whose state all clients share"
                 waiting.append((found, None))
         elif isinstance(value, MethodType):
             waiting.append((value.__func__, value.__self__))
         elif isinstance(value, partial):
             arguments = (*value.args, *value.keywords.values())
-            if stateful := [each for each in arguments if _is_stateful(each)]:
+            if stateful := [each for each in arguments if not only_writes and _is_stateful(each)]:
                 return f"is given one {type(stateful[0]).__name__} for all clients"
             waiting.extend((each, None) for each in (value.func, *arguments))
         else:
@@ -89,6 +92,7 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
     """Yield the dotted names by which a function reaches outside, each with its value and whether it is written."""
     own = function.__code__
     local = dict(zip(reversed(own.co_varnames[: own.co_argcount]), reversed(function.__defaults__ or ()), strict=False))
+    local.update(function.__kwdefaults__ or {})
     for name, cell in zip(own.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # it is still empty
             local[name] = cell.cell_contents
@@ -97,6 +101,7 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
     for code in list_codes(own):
         steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
         written = {_start(step) for step in steps if _is_write(step)}  # an expression starts where its first name does
+        assigned = {_start(step) for step in steps if step.opname == "STORE_ATTR"}
         for index, step in enumerate(steps):
             name = (
                 step.argval[-1] if step.opname.startswith("LOAD_FAST") and type(step.argval) is tuple else step.argval
@@ -116,7 +121,9 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
                     break
                 name, value = f"{name}.{attribute.argval}", inner
                 yield name, value, False
-            if _start(step) in written and not (isinstance(value, ModuleType) or callable(value)):
+            # What is written after a call is its result, but an attribute of a class or a callable object is its own.
+            is_own = _start(step) in assigned and callable(value) and not inspect.isroutine(value)
+            if is_own or (_start(step) in written and not (isinstance(value, ModuleType) or callable(value))):
                 yield name, value, True
 
 
