@@ -20,6 +20,7 @@ from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import mean_metrics, metrics_fault
 from rolecall.learn.model import Gradient, Update
+from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.user_parts import call_part
 
 __all__ = (
@@ -290,11 +291,14 @@ def apply_rule(rule: Rule, updates: Sequence[Update]) -> Tensors:
 
 
 def _require_finite(part: object, result: Tensors, inputs: Sequence[Tensors]) -> Tensors:
-    is_unchecked = is_packaged(part) or not isinstance(cast(object, result), Tensors)  # callers check the type
-    if is_unchecked or result.isfinite() or not all(each.isfinite() for each in inputs):
+    name = getattr(part, "__name__", type(part).__name__)
+    if not isinstance(cast(object, result), Tensors):
+        cure = "Return the model as rc.Tensors, as weighted_mean(updates) and params.like(vector) do"
+        raise CallerError(f"{name} returned a value of type {type(result).__name__}. {cure}.")
+    if is_packaged(part) or result.isfinite() or not all(each.isfinite() for each in inputs):
         return result
     hint = "If it divides by a norm or a distance, note that these can be zero"
-    raise CallerError(f"{getattr(part, '__name__', type(part).__name__)} returned NaN or infinite values. {hint}.")
+    raise CallerError(f"{name} returned NaN or infinite values. {hint}.")
 
 
 def count_needed_updates(rule: Rule) -> int:
@@ -428,7 +432,14 @@ def step_trained(
 ) -> tuple[Tensors, OptimizerState]:
     """Step only the trained tensors; a user's optimizer could otherwise make a running variance negative."""
     trained = params.only("trained"), mean.only("trained")
-    moved, state = call_part(optimizer, _OWN_GENERATOR, optimizer.step, *trained, state)
+    found: object = call_part(optimizer, _OWN_GENERATOR, optimizer.step, *trained, state)
+    where = f"{type(optimizer).__name__}.step"
+    if not isinstance(found, tuple | list) or len(found) != 2:
+        raise CallerError(f"{where} returned a value of type {type(found).__name__}. Return the model and the state.")
+    moved, state = found
+    if type(state) is not OptimizerState:
+        cure = "Keep further values in attributes, and give the optimizer state_dict() and load_state_dict()"
+        warn_once(f"{where} returns a {type(state).__name__}, but checkpoints hold only an OptimizerState. {cure}.")
     return mean.replace(_require_finite(optimizer, moved, [params, mean])), state
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import (
     TYPE_CHECKING,
@@ -18,6 +20,7 @@ from typing import (
     cast,
     runtime_checkable,
 )
+from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
 
@@ -325,6 +328,9 @@ def computation(function: Callable[..., T], model: object, data: Dataset) -> Cal
 
 LearningRate: TypeAlias = float | Callable[[int], float]
 """A number, or a function of the round, which counts from 1."""
+logger = logging.getLogger(__name__)
+_last_rates: WeakKeyDictionary[object, tuple[int, float]] = WeakKeyDictionary()
+_reported_schedules: WeakSet[object] = WeakSet()
 
 
 def lr_at(lr: LearningRate, round: int) -> float:
@@ -337,9 +343,20 @@ def lr_at(lr: LearningRate, round: int) -> float:
         problem = f"the function raised {type(error).__name__} for round {round}: {error}"
         raise ConfigError("lr", problem, hint="Give a function that takes the round and returns a number") from error
     if isinstance(found, SupportsFloat) and getattr(found, "ndim", 0) == 0 and 0 <= float(found) < math.inf:
+        _compare_with_last_rate(lr, round, float(found))
         return float(found)  # numbers of numpy and torch are others
     hint = "Return a non-negative number for each round, counted from 1"
     raise ConfigError("lr", f"the function returned {found!r} for round {round}", hint=hint)
+
+
+def _compare_with_last_rate(schedule: Callable[[int], float], round: int, rate: float) -> None:
+    """Warn of a schedule that counts its calls: all clients, and the runs of a comparison, call the same object."""
+    with suppress(TypeError):  # it is not hashable, or takes no weak reference
+        last, _last_rates[schedule] = _last_rates.get(schedule), (round, rate)
+        if last is not None and last[0] == round and last[1] != rate and schedule not in _reported_schedules:
+            _reported_schedules.add(schedule)
+            cure = "Each client calls it, also again after a resume, so compute the rate from the round alone"
+            logger.warning("lr= has returned %g and then %g for round %d. %s.", last[1], rate, round, cure)
 
 
 def _is_resumable(model: object) -> TypeGuard[Resumable]:

@@ -110,7 +110,7 @@ class EarlyStopping:
         return msgspec.structs.replace(state, round=round, waited=state.waited + (state.metric in values))
 
     def should_stop(self, state: StoppingState | None) -> bool:
-        """Return whether the patience has run out."""
+        """Return whether the patience has run out. It is called several times for a test, so count in `update`."""
         return state is not None and state.waited >= self.patience
 
     def _missing(self, round: int, values: Mapping[str, float]) -> ConfigError:

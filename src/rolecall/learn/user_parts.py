@@ -1,4 +1,4 @@
-"""The call of a transform, a rule or a server optimizer, for which the global generators are not seeded."""
+"""The call of a transform, a rule, a codec or a server optimizer, for which the global generators are not seeded."""
 
 from __future__ import annotations
 

@@ -21,6 +21,7 @@ from rolecall.learn import Gradient, Update
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, Uncompressed, decode_update
 from rolecall.learn.codecs.vectors import plan_of
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.user_parts import call_part
 
 EXACT: Final = ("statistics", "counter", "frozen")
 """The parts of a model that no codec sees."""
@@ -52,7 +53,8 @@ def encode_trained(
 ) -> tuple[Encoded, Tensors | None]:
     """Return the trained tensors encoded, as their difference from `start` if it is given, and the codec's state."""
     trained = values.only("trained")
-    return codec.encode(trained if start is None else trained - start.only("trained"), state, rng)
+    change = trained if start is None else trained - start.only("trained")
+    return call_part(codec, "Use the argument `rng`", codec.encode, change, state, rng)
 
 
 def decode_trained(

@@ -11,6 +11,7 @@ from typing import Any, Final
 from rolecall.runtime.hosting.anchors import find_anchors
 from rolecall.runtime.hosting.contents import (
     SCALARS,
+    find_owner,
     find_parts,
     is_module,
     is_optimizer,
@@ -193,7 +194,7 @@ class Baseline:
 def compute_plain_digest(value: Any) -> bytes:
     """Return a checksum of the attributes of any object, without those that belong to this process."""
     try:
-        return fingerprint(SnapshotPacker(value, {}).table)
+        return fingerprint(SnapshotPacker(find_owner(value), {}).table)
     except Exception:  # of the object, which then cannot be compared
         return b""
 

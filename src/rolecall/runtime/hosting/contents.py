@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import partial
 from itertools import chain
-from types import ModuleType, NoneType
+from types import MethodType, ModuleType, NoneType
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
@@ -79,7 +79,13 @@ def is_private(name: str, value: Any) -> bool:
 
 def is_plain_object(value: Any) -> bool:
     """Return whether it is an object that may change, but has no content that a snapshot could hold."""
-    return kind_of(value) is None and not is_packaged(type(value)) and not is_dataset(value)
+    owner = find_owner(value)
+    return kind_of(value) is None and not is_packaged(type(owner)) and not is_dataset(owner)
+
+
+def find_owner(value: Any) -> Any:
+    """Return the object of a bound method, in which that keeps its state; else the value itself."""
+    return value.__self__ if isinstance(value, MethodType) else value
 
 
 def list_members(value: Any, most: int | None) -> dict[Any, Any]:

@@ -33,6 +33,7 @@ from rolecall.core.randomness import is_packaged
 from rolecall.core.scalars import python_number
 from rolecall.core.scores import MainMetric
 from rolecall.learn.part_names import read_rule, read_server_optimizer, read_transforms
+from rolecall.wire.serialization.objects import describe_object
 
 logger = logging.getLogger(__name__)
 
@@ -227,7 +228,11 @@ class Build:
 
     def role_class(self, kind: str) -> type[rc.Role]:
         """Return the class that a kind of role will have: the user's, or else the architecture's."""
-        return cast(type[rc.Role], role_class(self.given.get(kind) or self.architecture.roles[kind]))
+        found = role_class(self.given.get(kind) or self.architecture.roles[kind])
+        if not isinstance(found, type):
+            hint = f"Give a role class, such as a subclass of {self.architecture.roles[kind].__name__}"
+            raise ConfigError(f"{self.name}: {kind}", f"found {describe_object(found)}", hint=hint)
+        return cast(type[rc.Role], found)
 
     def role(
         self,
