@@ -408,6 +408,8 @@ class Watch:
 class _Here(threading.local):
     watch: Watch | None = None
     after_job: set[Callable[[], None]] | None = None
+    jobs = 0
+    """How many `repeatable` functions this thread is within."""
 
 
 _turns = _Turns()
@@ -466,6 +468,7 @@ def repeatable(job: Callable[P, T]) -> Callable[P, T]:
     @wraps(job)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:
         outer = _here.after_job
+        _here.jobs += 1
         try:
             while True:
                 calls = _here.after_job = set()
@@ -478,6 +481,7 @@ def repeatable(job: Callable[P, T]) -> Callable[P, T]:
                 return result
         finally:
             _here.after_job = outer
+            _here.jobs -= 1
 
     return run
 
@@ -531,11 +535,14 @@ def taking_turns() -> Iterator[None]:
 
 @contextmanager
 def running_alone() -> Iterator[None]:
-    """Run while no other thread does so, for code that shares variables. Unlike a turn, this is never lent."""
+    """Run while no other thread does so, for code that shares variables. Unlike a turn, this is never lent.
+
+    A job within another does not wait: the outer one may hold a lock that the other thread needs.
+    """
     with ExitStack() as stack:
         if _exclusive.take(0):
             stack.callback(_exclusive.give)
-        else:
+        elif _here.jobs <= 1:
             with lent():  # the other thread may need the generators to finish
                 _exclusive.take()
                 stack.callback(_exclusive.give)

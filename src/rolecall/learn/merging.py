@@ -437,7 +437,7 @@ def step_trained(
     if not isinstance(found, tuple | list) or len(found) != 2:
         raise CallerError(f"{where} returned a value of type {type(found).__name__}. Return the model and the state.")
     moved, state = found
-    if type(state) is not OptimizerState:
+    if type(state) not in (OptimizerState, type(None)):
         cure = "Keep further values in attributes, and give the optimizer state_dict() and load_state_dict()"
         warn_once(f"{where} returns a {type(state).__name__}, but checkpoints hold only an OptimizerState. {cure}.")
     return mean.replace(_require_finite(optimizer, moved, [params, mean])), state

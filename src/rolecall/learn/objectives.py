@@ -51,9 +51,12 @@ class ObjectiveContext:
         samples: int,
         received_parameters: Mapping[str, torch.Tensor],
         changing: Collection[str],
-        freeze: Callable[[Mapping[str, torch.Tensor]], nn.Module],
+        freeze: Callable[[Mapping[str, torch.Tensor], Sequence[nn.Module | torch.Tensor]], nn.Module],
     ) -> None:
-        """`freeze` copies the received model with other values for some of the entries that are `changing`."""
+        """`freeze` copies the received model with other values for some of the entries that are `changing`.
+
+        The copy shares its memory with those values, unless they belong to something in its second argument.
+        """
         self._settings = settings
         self.round = settings.round
         self.lr = settings.lr
@@ -89,7 +92,7 @@ class ObjectiveContext:
     @cached_property
     def received(self) -> nn.Module:
         """The model that training began with, frozen and in evaluation mode. It is created on first use."""
-        return self._freeze({})
+        return self._freeze({}, ())
 
     def keep_model(self, name: str, net: nn.Module) -> None:
         """Store a copy of the module's current weights as `state[name]`, except for frozen ones."""
@@ -108,7 +111,9 @@ class ObjectiveContext:
         parts = [values] if isinstance(values, Tensors) else [values, *values.values()]
         before = self._loaded[name][0] if name in self._loaded else []
         if len(before) != len(parts) or not all(map(operator.is_, before, parts)):
-            self._loaded[name] = parts, self._freeze(values.torch() if isinstance(values, Tensors) else values)
+            others: list[Any] = [module for key, (_, module) in self._loaded.items() if key != name]
+            others += [*self.received_parameters.values(), *([self.received] if "received" in vars(self) else [])]
+            self._loaded[name] = parts, self._freeze(values.torch() if isinstance(values, Tensors) else values, others)
         return self._loaded[name][1]
 
 

@@ -60,6 +60,17 @@ def test_rule_follows_a_smaller_fraction_if_no_client_is_missing(tmp_path):
     assert run("a", TrimmedMean(0.2)).distance(run("b", TrimmedMean(0.01))) < 1e-6  # both trim one of five
 
 
+def test_rule_allows_for_an_absent_client_but_not_for_a_smaller_fraction(tmp_path):
+    def run(name, rule):
+        rc.run_sync(
+            build(fedavg, clients=20, rounds=2, rule=TrimmedMean(0.2)), engine="sim", checkpoints=tmp_path / name
+        )
+        app = build(fedavg, clients=20, rounds=3, fraction=0.35, rule=rule)
+        return resume_without(app, "client20", tmp_path / name).final
+
+    assert run("a", TrimmedMean(0.2)).distance(run("b", TrimmedMean(0.01))) < 1e-6  # both trim one, as of eight
+
+
 def test_peers_trim_both_attackers_after_a_resume_without_a_neighbour(tmp_path):
     options = {"topology": "complete", "test_every": 1}
     rc.run_sync(build_attacked(dpsgd, rounds=3, **options), engine="sim", checkpoints=tmp_path)

@@ -68,3 +68,18 @@ def test_replacement_for_the_module_is_refused():
     data = TensorDataset(torch.zeros(4, 6), torch.zeros(4, dtype=torch.long))
     with pytest.raises(rc.errors.RolecallError, match=r"Wrapping\.on_start returned another module"):
         rc.run_sync(fedavg.app(nn.Linear(6, 3), [data], test=data, rounds=1, objective=Wrapping()), engine="sim")
+
+
+@pytest.mark.parametrize("source", ["received_parameters", "received"])
+def test_teacher_that_starts_as_the_received_model_leaves_that_unchanged(source):
+    class FromReceived(Objective):
+        def on_start(self, net, context):
+            values = context.received.state_dict() if source == "received" else dict(context.received_parameters)
+            context.state["teacher"] = values
+            context.load_model("teacher").weight.add_(1)
+            assert torch.equal(context.received_parameters["weight"], net.weight)
+            assert torch.equal(context.received.weight, net.weight)
+
+    data = TensorDataset(torch.zeros(4, 6), torch.zeros(4, dtype=torch.long))
+    app = fedavg.app(nn.Linear(6, 3), [data], test=data, rounds=1, objective=FromReceived())
+    assert rc.run_sync(app, engine="sim").last("failures") == 0

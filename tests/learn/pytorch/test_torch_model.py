@@ -863,7 +863,6 @@ def test_a_scripted_module_is_refused_since_its_copies_do_not_train() -> None:
 
 
 TESTING_THREADS: set[int] = set()
-note_thread = TESTING_THREADS.add  # a visible write to a global variable would make the test use one thread
 
 
 class Watched(nn.Linear):
@@ -876,7 +875,7 @@ class Watched(nn.Linear):
         self.remembers = remembers
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        note_thread(threading.get_ident())
+        TESTING_THREADS.add(threading.get_ident())
         if self.remembers:
             self.calls += 1
         return super().forward(x + self.calls)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -147,3 +149,53 @@ def test_each_test_counts_only_its_own_samples():
     data = [TensorDataset(torch.zeros(3000, 6), torch.zeros(3000, dtype=torch.long)) for _ in range(3)]
     app = fedavg.app(TorchModel(nn.Linear(6, 3), evaluate=evaluate), data, rounds=1, batch_size=100)
     assert rc.run_sync(app, seed=1).last("client_seen") == rc.run_sync(app, engine="sim", seed=1).last("client_seen")
+
+
+WEIGHTS, settings, logged = torch.ones(3), SimpleNamespace(lambda_=0.1), []
+
+
+def read_only(outputs, targets):
+    logged.append(len(targets))
+    one_hot = WEIGHTS.new_zeros(outputs.shape).scatter_(1, targets[:, None], 1)
+    return settings.lambda_ * cross_entropy(outputs + WEIGHTS.add(1e-8).log(), one_hot)
+
+
+def test_loss_that_only_reads_and_logs_runs_in_parallel():
+    assert find_shared_state(read_only, only_writes=True) is None
+
+
+def test_hook_does_not_make_other_clients_wait_for_a_whole_training():
+    finished, began = threading.Event(), threading.Event()
+
+    def train(net, loader, context):
+        if context.client == "client1":
+            began.set()
+            while not finished.wait(0.01):
+                next(iter(loader))
+        else:
+            while not began.wait(0.01):
+                next(iter(loader))
+            finished.set()
+
+    def make_module(*sizes):
+        net = nn.Linear(*sizes)
+        net.register_forward_hook(lambda layer, inputs, outputs: outputs * 2)
+        return net
+
+    assert run("local", module=make_module, train=train).last("round") == 2
+
+
+def test_model_that_calls_another_does_not_wait_for_a_test_that_waits_for_it():
+    teacher = TorchModel(nn.Linear(6, 3), uses_rng=True)
+    weights = teacher.parameters()
+
+    def train(net, loader, context):
+        for inputs, _ in loader:
+            time.sleep(0.005)
+            teacher.predict(weights, inputs.numpy())
+
+    net = nn.Sequential(nn.Linear(6, 6).requires_grad_(False), nn.Linear(6, 3))
+    data = [TensorDataset(torch.zeros(320, 6), torch.zeros(320, dtype=torch.long)) for _ in range(6)]
+    model = TorchModel(net, train=train, evaluate=evaluate)
+    app = gossip.app(model, data, test=data[0], rounds=4, test_every=1, local_steps=10)
+    assert rc.run_sync(app, seed=7).last("round") == 4

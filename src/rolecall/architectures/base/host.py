@@ -11,7 +11,6 @@ import anyio
 
 import rolecall as rc
 from rolecall.core.context import Priority, prioritized
-from rolecall.core.ids import matches
 from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import RESTARTING
@@ -123,7 +122,7 @@ def is_lost(role: rc.Role, who: rc.RoleId) -> bool:
 
 def is_named(role: rc.Role, relationship: str, who: str) -> bool:
     """Return whether a relationship of a role names another role, which need not be alive."""
-    return any(matches(pattern, who) for pattern in _get_host(role).relations._patterns(relationship))
+    return bool(_get_host(role).relations.is_named(relationship, who))
 
 
 def measure_silence(role: rc.Role, who: rc.RoleId) -> float:

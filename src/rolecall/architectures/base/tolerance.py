@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from inspect import getattr_static
-from typing import Any, ClassVar, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import rolecall as rc
 from rolecall.architectures.base.building.needs import Need, find_needs
@@ -67,11 +67,7 @@ class Tolerant(rc.Role):
     _warned: frozenset[tuple[rc.RoleId, str]] = frozenset()
     _first_with: Mapping[str, rc.RoleId] = {}
     """The member whose warning has explained each mistake."""
-    _last_called: int = 0
-    _most_called = 0
-    """The largest number of members that a round has called."""
-    _kept_in_snapshots: ClassVar[tuple[str, ...]] = ("_most_called",)
-    _kept_in_moves = ("_last_called",)
+    _last_called = 0
     _empty_rounds = 0
 
     def patient(self, members: rc.Group[Member]) -> rc.Group[Member]:
@@ -222,7 +218,6 @@ class Tolerant(rc.Role):
         self.leave_out(failures, round)
         self.log(round=round, failures=len(failures))
         self._last_called = len(good) + len(failures)
-        self._most_called = max(self._most_called, self._last_called)
         needed = max(1, Within(quorum=self.quorum).least(self._last_called))
         if len(good) < needed:
             cause = next(iter(failures.values()), None)

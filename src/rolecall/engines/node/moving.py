@@ -29,7 +29,7 @@ from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.elements import load_elements
 from rolecall.runtime.hosting.lifecycle import TEARDOWN_S
 from rolecall.runtime.hosting.relationships import name_changes
-from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, snapshot_type
+from rolecall.runtime.hosting.role_host import QueuedMessages, RoleInstance, list_kept, snapshot_type
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy
 from rolecall.wire.serialization.devices import restoring_devices
@@ -56,7 +56,7 @@ class MovedState(msgspec.Struct, frozen=True):
 
 def _find_kept_types(role_class: type, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the annotations of those names in `given` that a class keeps in a move."""
-    names = (name for base in role_class.__mro__ for name in vars(base).get("_kept_in_moves", ()))
+    names = list_kept(role_class, "_kept_in_moves")
     return {name: class_hints(role_class, name)[0] for name in names if name in given}
 
 

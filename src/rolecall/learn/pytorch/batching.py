@@ -52,19 +52,23 @@ class Batching:
         self._module, self._order, self._device = module, BatchOrder(), device
         self.settings = (uses_rng, tuple(own))
         self._draws: dict[bool | str, DrawPolicy] = {}
+        self._unscanned: set[bool] = set()
         for training in (True, False):
             subject = self._name_job(training)
             if uses_rng is not None:
                 self._draws[training] = DrawPolicy(subject, "turns" if uses_rng else "none", shares_state=uses_rng)
-            elif has_hooks(module):
-                self._draws[training] = DrawPolicy.for_shared_state(
-                    subject, "runs hooks, which may write to global variables"
-                )
-            elif own.get(training) is module:
-                self._draws[training] = DrawPolicy.for_shared_state(subject, "uses Lightning, which is not thread-safe")
-            elif training in own:
-                self._draws[training] = _choose_policy(DrawPolicy(subject, "trial"), module, own[training])
-        self._unscanned = {True, False}.difference(self._draws)
+                continue
+            code, policy = own.get(training), None
+            if has_hooks(module):
+                policy = DrawPolicy(subject, "turns", "runs hooks, which may write to global variables")
+            elif code is module:
+                policy = DrawPolicy(subject, "turns", "uses Lightning, which is not thread-safe")
+            if code is not None and code is not module:
+                policy = _choose_policy(policy or DrawPolicy(subject, "trial"), module, code)
+            else:
+                self._unscanned.add(training)
+            if policy is not None:
+                self._draws[training] = policy
         self._repairs: dict[str, InputRepairs] = {}
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
@@ -159,7 +163,7 @@ class Batching:
     def exclude_others(
         self, code: Iterable[object], objectives: Sequence[object] = (), *, training: bool
     ) -> AbstractContextManager[None]:
-        """Return the context of a whole training or test; `code` is what the built-in loop calls beside the module."""
+        """Return the context of a whole training or test; `code` is what it calls beside the module."""
         if training in self._unscanned:
             classes = dict.fromkeys(map(type, self._module.modules()))
             if (reason := find_shared_state(*code, *classes, only_writes=True)) is not None:

@@ -190,6 +190,7 @@ def _freeze(
     received: Tensors,
     device: torch.device,
     values: Mapping[str, torch.Tensor],
+    others: Sequence[nn.Module | torch.Tensor],
 ) -> nn.Module:
     """Return the received model with `values` in it. It shares its frozen parameters with `net`, but not its hooks."""
     if unknown := [name for name in values if name not in entries.whole]:
@@ -205,7 +206,7 @@ def _freeze(
     for name, parameter in module.named_parameters():
         if name not in frozen:
             parameter.requires_grad_(False)
-    _share_memory(module, {name: value for name, value in values.items() if name in copied}, net)
+    _share_memory(module, {name: value for name, value in values.items() if name in copied}, [net, *others])
     module.eval()
     for layer in module.modules():
         if isinstance(layer, nn.TransformerEncoder):
@@ -213,14 +214,17 @@ def _freeze(
     return module
 
 
-def _share_memory(module: nn.Module, values: Mapping[str, torch.Tensor], net: nn.Module) -> None:
-    """Make `values` the memory of a module's tensors, except those of `net`, which would change with its training."""
+def _share_memory(
+    module: nn.Module, values: Mapping[str, torch.Tensor], others: Sequence[nn.Module | torch.Tensor]
+) -> None:
+    """Make `values` the memory of a module's tensors, except where they are that of `others`."""
     if not values:
         return
-    trained = {each.data_ptr() for each in chain(net.parameters(), net.buffers()) if not each.is_sparse}
+    tensors = (chain(each.parameters(), each.buffers()) if isinstance(each, nn.Module) else [each] for each in others)
+    taken = {each.data_ptr() for each in chain.from_iterable(tensors) if not each.is_sparse}
     for name, own in chain(module.named_parameters(remove_duplicate=False), module.named_buffers()):
         value = values.get(name)
-        if value is None or own.is_sparse or value.data_ptr() in trained:
+        if value is None or own.is_sparse or value.data_ptr() in taken:
             continue
         if (type(value), value.dtype, value.device, value.shape) == (torch.Tensor, own.dtype, own.device, own.shape):
             own.data = value.detach()

@@ -501,7 +501,9 @@ class TorchModel:
             context.state.update(unpack_state(memory, context.device))
         self._prepare(params, data)
         with (
-            self._batching.exclude_others((self._loss.function, self._optimizer), objectives, training=True),
+            self._batching.exclude_others(
+                (self._loss.function, self._optimizer, self._train), objectives, training=True
+            ),
             self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent,
         ):
             module, minimization = lent.module, None
@@ -895,7 +897,7 @@ class TorchModel:
         """Return a copy of the module in the state `params`, the calling thread's own for as long."""
         self._prepare(params, data)
         with (
-            self._batching.exclude_others((self._loss.function,), training=False),
+            self._batching.exclude_others((self._loss.function, self._test), training=False),
             self._copies.borrowed(params, self._device_here, may_write=may_write) as module,
         ):
             yield module

@@ -11,13 +11,13 @@ import inspect
 import random
 import sysconfig
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
 from types import FunctionType, MethodType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 
 import numpy as np
 import torch
@@ -26,14 +26,16 @@ from torch import nn
 from rolecall.core.annotations import list_codes
 from rolecall.core.randomness import is_packaged
 
+_Write: TypeAlias = Literal["write", "log"] | None
+
 _STATEFUL: Final = (
     *(torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler, torch.Generator, Iterator),
     *(random.Random, np.random.RandomState, np.random.Generator),
     *(type(threading.Lock()), type(threading.RLock()), threading.Semaphore, threading.Condition),
 )
-_WRITING_METHODS: Final = frozenset(
-    ("add", "append", "appendleft", "clear", "extend", "fill", "insert", "pop", "popleft", "remove", "reset", "update")
-)
+_LOGGING_METHODS: Final = ("add", "append", "appendleft", "extend")
+_WRITING_METHODS: Final = ("clear", "fill", "insert", "pop", "popleft", "remove", "reset", "setdefault", "update")
+_VIEWING_METHODS: Final = ("detach", "flatten", "get", "numpy", "reshape", "view")
 _WRITES: Final = ("STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "DELETE_SUBSCR")
 _ATTRIBUTES: Final = ("LOAD_ATTR", "LOAD_METHOD")
 _LIBRARY: Final = sysconfig.get_path("stdlib")
@@ -45,7 +47,8 @@ _MISSING: Final = object()
 def find_shared_state(*roots: object, only_writes: bool = False) -> str | None:
     """Return what these functions, objects or classes do to something that all their calls share; None if nothing.
 
-    With `only_writes`, the mere use of an object that has a state, such as a frozen teacher in a loss, does not count.
+    With `only_writes`, neither the mere use of an object that has a state counts, such as a frozen teacher in a loss,
+    nor appending to a log.
     """
     waiting = deque[tuple[object, object]]((root, None) for root in roots)
     seen: dict[int, object] = {}
@@ -56,8 +59,8 @@ def find_shared_state(*roots: object, only_writes: bool = False) -> str | None:
         seen[id(value)] = value
         if isinstance(value, FunctionType):
             waiting.append((vars(value).get("__wrapped__"), owner))
-            for name, found, is_written in _list_uses(value, owner) if _is_users(value) else ():
-                if is_written:
+            for name, found, write in _list_uses(value, owner) if _is_users(value) else ():
+                if write == "write" or (write == "log" and not only_writes and not torch.is_tensor(found)):
                     return f"writes to `{name}`, which all clients share"
                 if not only_writes and _is_stateful(found):
                     return f"uses `{name}`, whose state all clients share"
@@ -88,8 +91,8 @@ def _is_users(function: object) -> bool:
     return not file.startswith((_LIBRARY, "<frozen")) and "site-packages" not in file and "dist-packages" not in file
 
 
-def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, object, bool]]:
-    """Yield the dotted names by which a function reaches outside, each with its value and whether it is written."""
+def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, object, _Write]]:
+    """Yield the dotted names by which a function reaches outside, each with its value and how it is written."""
     own = function.__code__
     local = dict(zip(reversed(own.co_varnames[: own.co_argcount]), reversed(function.__defaults__ or ()), strict=False))
     local.update(function.__kwdefaults__ or {})
@@ -100,41 +103,50 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
         local[own.co_varnames[0]] = owner
     for code in list_codes(own):
         steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
-        written = {_start(step) for step in steps if _is_write(step)}  # an expression starts where its first name does
-        assigned = {_start(step) for step in steps if step.opname == "STORE_ATTR"}
+        expressions = defaultdict[object, list[dis.Instruction]](list)
+        for step in steps:
+            expressions[_start(step)].append(step)  # an expression starts where its first name does
         for index, step in enumerate(steps):
             name = (
                 step.argval[-1] if step.opname.startswith("LOAD_FAST") and type(step.argval) is tuple else step.argval
             )
             if step.opname == "STORE_GLOBAL" or (step.opname == "STORE_DEREF" and name in own.co_freevars):
-                yield name, None, True
+                yield name, None, "write"
             is_local = step.opname.startswith(("LOAD_FAST", "LOAD_DEREF"))
             known = function.__globals__ if step.opname == "LOAD_GLOBAL" else local if is_local else None
             if known is None or name not in known:
                 continue
             value = known[name]
-            yield name, value, False
+            yield name, value, None
             for attribute in takewhile(lambda each: each.opname in _ATTRIBUTES, islice(steps, index + 1, None)):
                 if (inner := inspect.getattr_static(value, attribute.argval, _MISSING)) is _MISSING:
                     break
                 if inspect.ismethoddescriptor(inner) and not isinstance(value, ModuleType | type):
                     break
                 name, value = f"{name}.{attribute.argval}", inner
-                yield name, value, False
-            # What is written after a call is its result, but an attribute of a class or a callable object is its own.
-            is_own = _start(step) in assigned and callable(value) and not inspect.isroutine(value)
-            if is_own or (_start(step) in written and not (isinstance(value, ModuleType) or callable(value))):
-                yield name, value, True
+                yield name, value, None
+            if not (isinstance(value, ModuleType) or inspect.isroutine(value)):
+                yield name, value, _find_write(expressions[_start(step)])
 
 
 def _start(step: dis.Instruction) -> tuple[int | None, int | None]:
     return (step.positions.lineno, step.positions.col_offset) if step.positions else (None, None)
 
 
-def _is_write(step: dis.Instruction) -> bool:
-    if step.opname in _ATTRIBUTES:  # torch's methods that work in place end with one underscore
-        return step.argval in _WRITING_METHODS or (step.argval.endswith("_") and not step.argval.endswith("__"))
-    return step.opname in _WRITES
+def _find_write(expression: list[dis.Instruction]) -> _Write:
+    """Return how an expression changes the object that it starts with; a call's result is usually another object."""
+    method = ""
+    for step in expression:
+        if step.opname in _WRITES:
+            return "write"
+        if step.opname in _ATTRIBUTES:
+            method = step.argval
+        elif step.opname.startswith("CALL"):
+            if method in _WRITING_METHODS or (method.endswith("_") and not method.endswith("__")):  # torch's, in place
+                return "write"
+            if method not in _VIEWING_METHODS:
+                return "log" if method in _LOGGING_METHODS else None
+    return None
 
 
 def _is_stateful(value: Any, *, is_item: bool = False) -> bool:

@@ -137,7 +137,7 @@ def train_together(calls: Sequence[partial[Trained]]) -> list[Trained | None]:
 def _require_stackable(client: ClientTraining) -> None:
     model = client.model
     if client.batches[0][2].may_draw:
-        raise CallerError("the module draws random numbers, as dropout does, or has hooks")
+        raise CallerError("the module draws random numbers, as dropout does, or has hooks or shared variables")
     if any(getattr(part, "padding_idx", None) is not None for part in model.module.modules()):
         raise CallerError("in a stack, torch would train the row `padding_idx` of an embedding")
     if model.batching.writes_constants(client.data):

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 from rolecall.core.channels import ChannelOptions
 from rolecall.core.errors import RelationshipError, RolecallError, RoleLost, nearest
-from rolecall.core.ids import RoleId
+from rolecall.core.ids import RoleId, matches
 from rolecall.core.relationships import RelationshipDeclaration
 from rolecall.core.signatures import ANYTHING
 from rolecall.core.topics import Conditions, Handles, Topic, compile_conditions
@@ -245,6 +245,10 @@ class Relations:
             return self._resolve(relationship)
         except RelationshipError:
             return ()
+
+    def is_named(self, relationship: str, role: str) -> bool:
+        """Return whether a relationship, by its configured name, names a role, which need not be alive."""
+        return any(matches(pattern, role) for pattern in self._patterns(relationship))
 
     def require(self, relationship: str) -> None:
         """Raise `RelationshipError` where a relationship, by its configured name, leads nowhere or to itself."""

@@ -82,8 +82,9 @@ def _is_passive(cls: type[Role]) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _list_kept(cls: type[Role]) -> tuple[str, ...]:
-    return tuple(name for base in cls.__mro__ for name in vars(base).get("_kept_in_snapshots", ()))
+def list_kept(cls: type, declaration: str = "_kept_in_snapshots") -> tuple[str, ...]:
+    """Return the attributes that a role class and its bases name in that declaration, or in `_kept_in_moves`."""
+    return tuple(name for base in cls.__mro__ for name in vars(base).get(declaration, ()))
 
 
 class QueuedMessages(msgspec.Struct):
@@ -611,7 +612,7 @@ class RoleInstance(ElementOwner):
 
     def snapshot_with(self, contents: ElementContents | None) -> RoleSnapshot[Any, Any]:
         """Return a snapshot with element contents that have been captured already."""
-        kept = {name: getattr(self.role, name) for name in _list_kept(type(self.role)) if name in vars(self.role)}
+        kept = {name: getattr(self.role, name) for name in list_kept(type(self.role)) if name in vars(self.role)}
         state, extra, kept = copy.deepcopy((self.state_value(), self.role.snapshot(), kept))
         return RoleSnapshot(state=state, extra=extra, draws=dict(self.draws), elements=contents, attributes=kept)
 
@@ -630,7 +631,7 @@ class RoleInstance(ElementOwner):
         if declared is not None:
             declared.write(self.role, state)
         self.draws.update(snapshot.draws)
-        for name in _list_kept(type(self.role)):
+        for name in list_kept(type(self.role)):
             if name in snapshot.attributes:
                 setattr(self.role, name, copy.deepcopy(snapshot.attributes[name]))
             else:

@@ -58,7 +58,7 @@ class RoundCoordinator(RoundHooks):
     model: Parametric = rc.element()
     state = rc.State(FederationState)
     _most_clients = _skipped_in_a_row = 0
-    _kept_in_snapshots = ("_most_clients", "_skipped_in_a_row")
+    _kept_in_snapshots: ClassVar[tuple[str, ...]] = ("_most_clients", "_skipped_in_a_row")
 
     rounds: int = options.ROUNDS
 
@@ -90,8 +90,6 @@ class RoundCoordinator(RoundHooks):
         if (clients := self._get_all_clients()) is None:
             return
         self._most_clients = max(self._most_clients, count := len(clients))
-        if "_last_called" not in vars(self) and count == self._most_clients:  # a resume may select fewer on purpose
-            self._most_called = 0
         if count >= (needed := min(self._count_needed_clients(count), self._most_clients)):
             return
         if not count:
@@ -150,6 +148,11 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     deadline_s: float | None = options.DEADLINE_S
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
     _has_watched_aggregator = False
+    _most_called = 0
+    """The largest number of clients that a round has called."""
+    _has_called: bool = False
+    _kept_in_snapshots = ("_most_called",)
+    _kept_in_moves = ("_has_called",)
     _listed: tuple[tuple[rc.RoleId, ...], list[rc.RoleId], list[rc.RoleId]] | None = None
 
     async def round(self, round: int, params: Tensors) -> Tensors:
@@ -231,6 +234,13 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     @property
     def _aggregator(self) -> Any:
         return getattr(self, "aggregator", None)
+
+    def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
+        called = len(good) + len(failures)
+        if not self._has_called:  # a resumed run may select fewer on purpose
+            self._most_called = min(self._most_called, called + self._most_clients - len(self.clients))
+        self._most_called, self._has_called = max(self._most_called, called), True
+        super()._close_round(good, failures, round)
 
     async def _announce_failures(self, sent: Mapping[rc.RoleId, Sent]) -> None:
         if len(sent) < self._most_called and self.id not in sent:  # else they are all there, or already averaged
