@@ -327,13 +327,12 @@ def test_a_straggler_holds_no_other_client_back():
 class Overlapping(Net):
     """Its first test ends only when the next round trains."""
 
-    steps = 0
+    steps = itertools.count(1)  # assigning a class attribute would make training and tests take turns
     second_round = threading.Event()
 
     def forward(self, x):
         if self.training and torch.is_grad_enabled():
-            Overlapping.steps += 1
-            if Overlapping.steps == 2:
+            if next(self.steps) == 2:
                 self.second_round.set()
         elif len(x) == len(TEST):
             assert self.second_round.wait(20)
