@@ -34,7 +34,7 @@ def make_offsets(client):
 
 class Calibrated(Objective):
     def on_start(self, net, context):
-        self.offsets = make_offsets(context.client)
+        self.offsets = make_offsets(context.client).to(context.device)
 
     def penalty(self, net, inputs, outputs, context):
         time.sleep(0.01)  # long enough for another client to want its turn
@@ -42,7 +42,7 @@ class Calibrated(Objective):
 
 
 def train(net, loader, context):
-    shared["offsets"] = make_offsets(context.client)
+    shared["offsets"] = make_offsets(context.client).to(context.device)
     optimizer = torch.optim.SGD(net.parameters(), context.lr)
     for inputs, targets in loader:
         time.sleep(0.01)
