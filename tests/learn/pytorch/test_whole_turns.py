@@ -119,7 +119,13 @@ def fill_keyword_default(net, loader, context, *, seen=[]):  # noqa: B006
     seen.append(context.round)
 
 
-@pytest.mark.parametrize("function", [call_stopper, assign_class_attribute, update_scaler, fill_keyword_default])
+def write_through_view(net, loader, context):
+    WEIGHTS.t().add_(1)
+
+
+@pytest.mark.parametrize(
+    "function", [call_stopper, assign_class_attribute, update_scaler, fill_keyword_default, write_through_view]
+)
 def test_indirect_writes_are_found(function):
     assert find_shared_state(function) is not None
 

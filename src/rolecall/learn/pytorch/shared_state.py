@@ -26,7 +26,7 @@ from torch import nn
 from rolecall.core.annotations import list_codes
 from rolecall.core.randomness import is_packaged
 
-_Write: TypeAlias = Literal["write", "log"] | None
+_Write: TypeAlias = Literal["write", "possible"] | None
 
 _STATEFUL: Final = (
     *(torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler, torch.Generator, Iterator),
@@ -48,7 +48,7 @@ def find_shared_state(*roots: object, only_writes: bool = False) -> str | None:
     """Return what these functions, objects or classes do to something that all their calls share; None if nothing.
 
     With `only_writes`, neither the mere use of an object that has a state counts, such as a frozen teacher in a loss,
-    nor appending to a log.
+    nor appending to a log, nor a write to the result of a method that is not known to return a view.
     """
     waiting = deque[tuple[object, object]]((root, None) for root in roots)
     seen: dict[int, object] = {}
@@ -60,7 +60,7 @@ def find_shared_state(*roots: object, only_writes: bool = False) -> str | None:
         if isinstance(value, FunctionType):
             waiting.append((vars(value).get("__wrapped__"), owner))
             for name, found, write in _list_uses(value, owner) if _is_users(value) else ():
-                if write == "write" or (write == "log" and not only_writes and not torch.is_tensor(found)):
+                if write == "write" or (write == "possible" and not only_writes):
                     return f"writes to `{name}`, which all clients share"
                 if not only_writes and _is_stateful(found):
                     return f"uses `{name}`, whose state all clients share"
@@ -126,26 +126,31 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
                 name, value = f"{name}.{attribute.argval}", inner
                 yield name, value, None
             if not (isinstance(value, ModuleType) or inspect.isroutine(value)):
-                yield name, value, _find_write(expressions[_start(step)])
+                yield name, value, _find_write(expressions[_start(step)], value)
 
 
 def _start(step: dis.Instruction) -> tuple[int | None, int | None]:
     return (step.positions.lineno, step.positions.col_offset) if step.positions else (None, None)
 
 
-def _find_write(expression: list[dis.Instruction]) -> _Write:
-    """Return how an expression changes the object that it starts with; a call's result is usually another object."""
+def _find_write(expression: list[dis.Instruction], value: object) -> _Write:
+    """Return how an expression changes the `value` that it starts with; a method's result may be a part of it."""
     method = ""
+    kind: _Write = "write"
     for step in expression:
         if step.opname in _WRITES:
-            return "write"
+            return kind
         if step.opname in _ATTRIBUTES:
             method = step.argval
         elif step.opname.startswith("CALL"):
             if method in _WRITING_METHODS or (method.endswith("_") and not method.endswith("__")):  # torch's, in place
-                return "write"
+                return kind
+            if method in _LOGGING_METHODS and not torch.is_tensor(value):
+                return "possible"
             if method not in _VIEWING_METHODS:
-                return "log" if method in _LOGGING_METHODS else None
+                if callable(value):
+                    return None
+                kind = "possible"
     return None
 
 
