@@ -13,7 +13,7 @@ import torch
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg
 from rolecall.learn import LogisticRegression, Transform
-from rolecall.learn.pytorch.notices import forget_warnings
+from rolecall.learn.notices import forget_warnings
 
 
 class Holder(rc.Role):

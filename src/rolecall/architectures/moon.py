@@ -15,7 +15,7 @@ from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.seams import with_algorithm_objective
 from rolecall.core.options import Configurable
 from rolecall.learn import Objective, ObjectiveContext
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.notices import warn_once
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -19,7 +19,7 @@ from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update, weighted_mean
 from rolecall.learn.model import computation, follows_lr
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.notices import warn_once
 
 __all__ = ("FairCoordinator", "LossReportingTrainer", "app", "fair_step")
 

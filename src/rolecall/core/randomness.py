@@ -268,7 +268,7 @@ class PrivateRandom:
                 generator.renew()
 
 
-class _Turns:
+class TurnLock:
     """A lock that its thread may take again, given to the thread that has waited longest; or that threads share."""
 
     def __init__(self) -> None:
@@ -412,8 +412,8 @@ class _Here(threading.local):
     """How many `repeatable` functions this thread is within."""
 
 
-_turns = _Turns()
-_exclusive = _Turns()
+_turns = TurnLock()
+_exclusive = TurnLock()
 _here = _Here()
 _watches: set[Watch] = set()
 
@@ -534,19 +534,24 @@ def taking_turns() -> Iterator[None]:
 
 
 @contextmanager
-def running_alone() -> Iterator[None]:
+def holding(lock: TurnLock, *, waits: bool = True) -> Iterator[None]:
+    """Hold a lock, or without `waits` only if it is free. Its holder may need to draw, so waiting lends the turn."""
+    with ExitStack() as stack:
+        if lock.take(0):
+            stack.callback(lock.give)
+        elif waits:
+            with lent():
+                lock.take()
+                stack.callback(lock.give)
+        yield
+
+
+def running_alone() -> AbstractContextManager[None]:
     """Run while no other thread does so, for code that shares variables. Unlike a turn, this is never lent.
 
     A job within another does not wait: the outer one may hold a lock that the other thread needs.
     """
-    with ExitStack() as stack:
-        if _exclusive.take(0):
-            stack.callback(_exclusive.give)
-        elif _here.jobs <= 1:
-            with lent():  # the other thread may need the generators to finish
-                _exclusive.take()
-                stack.callback(_exclusive.give)
-        yield
+    return holding(_exclusive, waits=_here.jobs <= 1)
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import mean_metrics, metrics_fault
 from rolecall.learn.model import Gradient, Update
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.notices import warn_once
 from rolecall.learn.user_parts import call_part
 
 __all__ = (

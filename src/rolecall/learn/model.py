@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -20,7 +19,7 @@ from typing import (
     cast,
     runtime_checkable,
 )
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -31,6 +30,7 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, join_lazily, order_like
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
 from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
+from rolecall.learn.notices import warn_once
 from rolecall.learn.objectives import AnyObjective, ObjectiveCall, list_objectives, require_support
 
 if TYPE_CHECKING:
@@ -328,9 +328,7 @@ def computation(function: Callable[..., T], model: object, data: Dataset) -> Cal
 
 LearningRate: TypeAlias = float | Callable[[int], float]
 """A number, or a function of the round, which counts from 1."""
-logger = logging.getLogger(__name__)
 _last_rates: WeakKeyDictionary[object, tuple[int, float]] = WeakKeyDictionary()
-_reported_schedules: WeakSet[object] = WeakSet()
 
 
 def lr_at(lr: LearningRate, round: int) -> float:
@@ -353,10 +351,9 @@ def _compare_with_last_rate(schedule: Callable[[int], float], round: int, rate: 
     """Warn of a schedule that counts its calls: all clients, and the runs of a comparison, call the same object."""
     with suppress(TypeError):  # it is not hashable, or takes no weak reference
         last, _last_rates[schedule] = _last_rates.get(schedule), (round, rate)
-        if last is not None and last[0] == round and last[1] != rate and schedule not in _reported_schedules:
-            _reported_schedules.add(schedule)
+        if last is not None and last[0] == round and last[1] != rate:
             cure = "Each client calls it, also again after a resume, so compute the rate from the round alone"
-            logger.warning("lr= has returned %g and then %g for round %d. %s.", last[1], rate, round, cure)
+            warn_once(f"lr= has returned {last[1]:g} and then {rate:g} for round {round}. {cure}.", key="lr")
 
 
 def _is_resumable(model: object) -> TypeGuard[Resumable]:

@@ -15,8 +15,8 @@ import numpy as np
 
 from rolecall.core.annotations import class_hints, type_name
 from rolecall.core.errors import ConfigError
+from rolecall.learn.notices import warn_once
 from rolecall.learn.objectives import Objective
-from rolecall.learn.pytorch.notices import warn_once
 
 _PLAIN = (type(None), bool, int, float, str)
 

@@ -10,8 +10,8 @@ from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
 from rolecall.learn import merging
 from rolecall.learn.codecs.text import Makers, build
+from rolecall.learn.notices import warn_once
 from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives, overrides
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.transforms import STAGES, ClipNorm, Scale, SignFlip, Transform
 
 _RULES: Final[Makers] = {

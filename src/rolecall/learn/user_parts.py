@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from rolecall.core.randomness import is_packaged, watch_imported
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.notices import warn_once
 
 T = TypeVar("T")
 

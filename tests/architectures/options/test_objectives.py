@@ -27,8 +27,8 @@ from rolecall.learn import (
     TorchModel,
     Update,
 )
+from rolecall.learn.notices import forget_warnings
 from rolecall.learn.privacy import SecureSum
-from rolecall.learn.pytorch.notices import forget_warnings
 from tests.architectures.conftest import small_net, small_shards
 from tests.architectures.families import MATRIX
 from tests.architectures.references import serial_objectives as serial

@@ -9,6 +9,7 @@ import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.learn import LogisticRegression, OptimizerState, weighted_mean
 from rolecall.learn.codecs import Uncompressed
+from rolecall.learn.notices import forget_warnings
 
 
 def run(*, checkpoints=None, **options):
@@ -57,6 +58,7 @@ class Smoothing:
     ],
 )
 def test_state_that_would_be_lost_or_shared_is_reported(make_options, text, caplog, tmp_path):
+    forget_warnings()
     run(checkpoints=tmp_path, **make_options())
     assert text in caplog.text
 

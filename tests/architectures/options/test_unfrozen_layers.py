@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import rolecall as rc
 from rolecall.architectures import CATALOGUE, fedavg, fedbuff, fedsgd
 from rolecall.learn import ArrayDataset, FedAdam, TorchModel, Update, train
+from rolecall.learn.notices import forget_warnings
 from rolecall.learn.privacy import CentralDP
-from rolecall.learn.pytorch.notices import forget_warnings
 from tests.architectures.conftest import small_net, small_shards
 
 DATA = [ArrayDataset(x, y) for x, y in small_shards((8, 12, 10, 6))]

@@ -15,7 +15,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import dpsgd, fedavg, ssp
 from rolecall.learn import JaxModel
-from rolecall.learn.pytorch.notices import forget_warnings
+from rolecall.learn.notices import forget_warnings
 from tests.learn.adapters.common import (
     CLASSES,
     TARGETS,

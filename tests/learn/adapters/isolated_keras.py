@@ -16,7 +16,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import allreduce, ditto, dpsgd, fedavg, fedprox, hermes, scaffold, selsync, ssp
 from rolecall.learn import KerasModel
-from rolecall.learn.pytorch.notices import forget_warnings
+from rolecall.learn.notices import forget_warnings
 from tests.learn.adapters.common import (
     CLASSES,
     TARGETS,

@@ -123,7 +123,7 @@ def test_opacus_noise_from_the_seed_of_the_run_gets_a_warning(by_function, has_g
     import torch
 
     from rolecall.learn import TorchModel
-    from rolecall.learn.pytorch.notices import forget_warnings
+    from rolecall.learn.notices import forget_warnings
 
     def make_optimizer(parameters, lr):
         generator = torch.Generator().manual_seed(secrets.randbits(63)) if has_generator else None

@@ -16,7 +16,7 @@ from rolecall.app.portable import packed, unpacked
 from rolecall.architectures import allreduce, dpsgd, fedavg, fedsgd, qfedavg
 from rolecall.errors import ConfigError
 from rolecall.learn import TorchModel
-from rolecall.learn.pytorch.notices import forget_warnings
+from rolecall.learn.notices import forget_warnings
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 DATA = TensorDataset(X, (X[:, 0] > 0).long())

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from rolecall.learn import TorchModel
-from rolecall.learn.pytorch.notices import forget_warnings
+from rolecall.learn.notices import forget_warnings
 
 
 @pytest.fixture

@@ -22,8 +22,8 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from rolecall.core.randomness import PrivateRandom, must_wait, seed_process, states
-from rolecall.learn import ArrayDataset, Objective, TorchModel
-from rolecall.learn.pytorch import drawing, notices, redirecting
+from rolecall.learn import ArrayDataset, Objective, TorchModel, notices
+from rolecall.learn.pytorch import drawing, redirecting
 
 WAIT_S = 20
 imported_generator = redirecting.SHARED
@@ -387,7 +387,8 @@ def test_jobs_that_wait_for_their_turn_say_so_once(caplog):
     assert not caplog.records
     in_threads(lambda seed: model.fit(model.parameters(), DATA, seed=seed, lr=0), (1, 2, 3))
     cause = "Training Linear uses `random`, so the clients of a process take turns"
-    assert caplog.messages == [f'{cause}. Those in separate processes, as with engine="processes", do not.']
+    cure = 'Their wait counts against `deadline_s`. With engine="processes" they run in parallel'
+    assert caplog.messages == [f"{cause}. {cure}."]
 
 
 def has_turn() -> bool:

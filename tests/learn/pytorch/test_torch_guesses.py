@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.errors import CallerError
-from rolecall.learn import MLP, ArrayDataset, TorchModel
-from rolecall.learn.pytorch import devices, notices
+from rolecall.learn import MLP, ArrayDataset, TorchModel, notices
+from rolecall.learn.pytorch import devices
 
 RNG = np.random.default_rng(0)
 LABELS = np.arange(40) % 2

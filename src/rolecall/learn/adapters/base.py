@@ -18,7 +18,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import ArrayDataset, BatchOrder, Dataset, as_float, count_epoch
 from rolecall.learn.data.items import ItemDataset, dataset_of
 from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, Update
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.notices import warn_once
 
 FIXED_LR: Final = 1.0
 """The `default_lr` of a model whose rate cannot be set, such as one with a schedule."""

@@ -29,7 +29,7 @@ from rolecall.learn.adapters.base import (
 )
 from rolecall.learn.data.dataset import Dataset, to_numpy
 from rolecall.learn.model import Gradient, Score, Trained
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.notices import warn_once
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
 _GIVE_FUNCTION: Final = "Give the builder a top-level function that creates and compiles the model"

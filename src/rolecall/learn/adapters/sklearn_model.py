@@ -19,8 +19,8 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.adapters.base import FIXED_LR, ModelAdapter, make_score, read_arrays
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.model import Score, Update
+from rolecall.learn.notices import warn_once
 from rolecall.learn.plans import DEFAULT_BATCH_SIZE
-from rolecall.learn.pytorch.notices import warn_once
 
 _METHODS: Final[dict[str, tuple[str, ...]]] = {
     "y_score": ("predict_proba", "decision_function"),

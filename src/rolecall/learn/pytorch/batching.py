@@ -16,13 +16,13 @@ from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import resolve_batch_size
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.devices import CPU, Device, device_here
 from rolecall.learn.pytorch.drawing import DrawPolicy, DrawStream, exclude_others
 from rolecall.learn.pytorch.heads import HeadWatch
 from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
 from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
 from rolecall.learn.pytorch.shared_state import find_shared_state
 from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_inputs

@@ -30,8 +30,8 @@ from rolecall.core.randomness import (
     running_alone,
     unwatched,
 )
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import announce_default_generator, announce_settings, wrap_batch_reads
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.redirecting import SHARED
 
 Mode: TypeAlias = Literal["none", "unlikely", "trial", "parallel", "turns"]
@@ -278,7 +278,7 @@ def _report_turns(subject: str, reason: str) -> None:
     level = logging.WARNING if reason else logging.INFO
     if _reported.acquire(blocking=False):
         cause = f"{subject} {reason}" if reason else "TorchModel has uses_rng=True"
-        cure = 'Those in separate processes, as with engine="processes", do not'
+        cure = 'Their wait counts against `deadline_s`. With engine="processes" they run in parallel'
         logger.log(level, "%s, so the clients of a process take turns. %s.", cause, cure)
 
 

@@ -6,22 +6,19 @@ and noise of a private run. Torch does not count writes through `.data`, so they
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 
 import torch
 from torch import nn
 
-from rolecall.core.context import stop_if_cancelled
 from rolecall.core.errors import CallerError
-from rolecall.core.randomness import lent
+from rolecall.core.randomness import TurnLock, holding
 from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.modules import duplicate
 
 CURE: Final = "Give `TorchModel` exchange='*' to send it, or local= and its name to keep it at each client"
-_POLL_S: Final = 0.05
 
 
 class FrozenWeights:
@@ -45,7 +42,7 @@ class FrozenWeights:
         self.has_only_changing = all(name in changing for name, _ in module.named_parameters())
         self._checksums = {} if is_private else _checksums_by_name(originals)
         self._working: dict[torch.device, dict[str, torch.Tensor]] = {}
-        self._locks: dict[torch.device, threading.RLock] = {}
+        self._locks: dict[torch.device, TurnLock] = {}
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_working": {}, "_locks": {}}
@@ -112,21 +109,9 @@ class FrozenWeights:
                 self._working[device] = weights
             return weights
 
-    @contextmanager
-    def _hold(self, device: torch.device) -> Iterator[None]:
+    def _hold(self, device: torch.device) -> AbstractContextManager[None]:
         """Keep other threads from the working copy on a device."""
-        lock = self._locks.setdefault(device, threading.RLock())
-        with ExitStack() as stack:
-            if self._is_empty:
-                pass
-            elif lock.acquire(blocking=False):
-                stack.callback(lock.release)
-            else:
-                with lent():  # the holder may need the random generators to finish
-                    while not lock.acquire(timeout=_POLL_S):
-                        stop_if_cancelled()
-                    stack.callback(lock.release)
-            yield
+        return nullcontext() if self._is_empty else holding(self._locks.setdefault(device, TurnLock()))
 
 
 def in_common(module: nn.Module, changing: Container[str]) -> dict[int, Any]:

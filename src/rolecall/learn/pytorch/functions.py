@@ -15,10 +15,10 @@ from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.learn.metrics import as_number, metrics_fault
 from rolecall.learn.model import TrainingContext
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.lightning import is_lightning_module
 from rolecall.learn.pytorch.module_pool import WorkingCopy
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.optimizers import Steering
 from rolecall.learn.pytorch.residence import copy_values
 from rolecall.learn.pytorch.training import set_training_mode

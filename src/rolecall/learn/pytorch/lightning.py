@@ -22,11 +22,11 @@ from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import as_number
 from rolecall.learn.model import NO_TENSORS, TrainingContext
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.frozen_weights import compute_checksums
 from rolecall.learn.pytorch.lightning_optimizers import Optimization
 from rolecall.learn.pytorch.loaders import EpochSampler
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.opacus_noise import require_plain_gradients
 from rolecall.learn.pytorch.optimizers import OptimizerFactory, Stepper, require_plain_steps
 from rolecall.learn.pytorch.technique import Technique

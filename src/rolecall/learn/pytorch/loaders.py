@@ -25,10 +25,10 @@ from rolecall.learn.data.dataset import Dataset, Indices, to_numpy
 from rolecall.learn.data.hugging import is_hugging
 from rolecall.learn.data.items import ItemDataset
 from rolecall.learn.data.streams import SampleStream
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.batching import Epoch
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.drawing import guard_reads
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import BatchReader
 
 _END: Final = object()

@@ -14,8 +14,8 @@ from torch import nn
 
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.learn.data.access import reveal
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.language import is_causal_lm, is_transformers_model
-from rolecall.learn.pytorch.notices import warn_once
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 

@@ -14,6 +14,7 @@ from torch import nn
 from rolecall.core.errors import CallerError
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import TrainingContext
+from rolecall.learn.notices import warn_once
 from rolecall.learn.objectives import (
     AnyObjective,
     Objective,
@@ -27,7 +28,6 @@ from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.internals import list_hook_tables, name_parameters
 from rolecall.learn.pytorch.modules import duplicate
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.opacus_noise import follow_frozen_layers
 from rolecall.learn.pytorch.residence import copy_values
 

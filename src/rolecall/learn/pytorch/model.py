@@ -29,6 +29,7 @@ from rolecall.learn.model import (
     resolve_batch_size,
     select_state,
 )
+from rolecall.learn.notices import warn_once
 from rolecall.learn.objectives import AnyObjective, Objective, ObjectiveCall, list_objectives, overrides
 
 if TYPE_CHECKING:
@@ -535,7 +536,6 @@ class TorchModel:
         from rolecall.learn.pytorch.functions import trained_by
         from rolecall.learn.pytorch.layout import pool_channels_last
         from rolecall.learn.pytorch.loaders import make_loader, warn_of_other_epochs
-        from rolecall.learn.pytorch.notices import warn_once
 
         first = steps.start if isinstance(steps, range) else 0
         batches = self._batching.epochs(data, self._number_batches(steps), context.batch_size, seed)

@@ -22,12 +22,12 @@ from rolecall.core.randomness import PrivateRandom, states
 from rolecall.core.tensor_buffers import Array, Layout, TensorSpec, layout_of, name_dtype
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch import internals
 from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.frozen_weights import CURE, FrozenWeights, compute_checksums
 from rolecall.learn.pytorch.modules import duplicate
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.reading import Inputs, run
 from rolecall.learn.pytorch.residence import copy_values
 

@@ -18,8 +18,8 @@ from torch.nn.parameter import is_lazy
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom, states
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import find_uncompiled, has_gradient_hooks, name_parameters
-from rolecall.learn.pytorch.notices import warn_once
 
 _INITIAL = 0  # a purpose of a seed
 _ATOMS = frozenset((type(None), bool, int, float, str))

@@ -12,8 +12,8 @@ import torch
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import is_packaged
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import list_hook_tables, tree_leaves
-from rolecall.learn.pytorch.notices import warn_once
 
 _WRAPPER_FRAMES = 12
 

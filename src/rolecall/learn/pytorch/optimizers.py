@@ -24,10 +24,10 @@ from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.line_search import AddedLoss
 from rolecall.learn.pytorch.minimizing import Minimization
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, is_opacus_optimizer, warn_of_seeded_noise
 from rolecall.learn.pytorch.residence import capture, copy_values
 

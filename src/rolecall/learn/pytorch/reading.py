@@ -17,9 +17,9 @@ from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import Dataset, Indices, as_numbers
 from rolecall.learn.data.items import LABELS, ItemDataset
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.language import is_seq2seq
-from rolecall.learn.pytorch.notices import warn_once
 
 Inputs: TypeAlias = torch.Tensor | tuple[torch.Tensor, ...] | dict[str, torch.Tensor]
 

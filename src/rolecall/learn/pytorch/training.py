@@ -24,6 +24,7 @@ from rolecall.core.vector_math import initialize_vector_math
 from rolecall.learn.data.dataset import Dataset, Indices
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
+from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import select_entries
 from rolecall.learn.pytorch.internals import BatchNorm, count_writes
@@ -32,7 +33,6 @@ from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
 from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import WorkingCopy, memories
-from rolecall.learn.pytorch.notices import warn_once
 from rolecall.learn.pytorch.opacus_noise import warn_of_penalties
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run

@@ -12,7 +12,7 @@ from msgspec import UNSET, structs
 import rolecall as rc
 from rolecall.core.errors import summary_of
 from rolecall.core.randomness import is_packaged
-from rolecall.learn.pytorch.notices import warn_once
+from rolecall.learn.notices import warn_once
 
 
 def with_own_copies(element: rc.ElementSpec) -> rc.ElementSpec:
