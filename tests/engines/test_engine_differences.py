@@ -12,8 +12,8 @@ import torch
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import LogisticRegression, Transform
-from rolecall.learn.notices import forget_warnings
 
 
 class Holder(rc.Role):

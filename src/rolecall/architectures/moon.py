@@ -13,9 +13,9 @@ from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.seams import with_algorithm_objective
+from rolecall.core.notices import warn_once
 from rolecall.core.options import Configurable
 from rolecall.learn import Objective, ObjectiveContext
-from rolecall.learn.notices import warn_once
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -16,10 +16,10 @@ import rolecall as rc
 from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base import Coordinator, Trainer
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
 from rolecall.learn import PlanStep, Update, weighted_mean
 from rolecall.learn.model import computation, follows_lr
-from rolecall.learn.notices import warn_once
 
 __all__ = ("FairCoordinator", "LossReportingTrainer", "app", "fair_step")
 

@@ -14,13 +14,13 @@ from msgspec import structs
 
 from rolecall.core.annotations import type_name
 from rolecall.core.errors import CallerError, ConfigError, WrongType, nearest
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import mean_metrics, metrics_fault
 from rolecall.learn.model import Gradient, Update
-from rolecall.learn.notices import warn_once
 from rolecall.learn.user_parts import call_part
 
 __all__ = (

@@ -25,12 +25,12 @@ import msgspec
 
 from rolecall.core.context import HERE, Batchable, Computation, stop_if_cancelled
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import ShortSeed
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, join_lazily, order_like
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
 from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
-from rolecall.learn.notices import warn_once
 from rolecall.learn.objectives import AnyObjective, ObjectiveCall, list_objectives, require_support
 
 if TYPE_CHECKING:

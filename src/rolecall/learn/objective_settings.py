@@ -15,7 +15,7 @@ import numpy as np
 
 from rolecall.core.annotations import class_hints, type_name
 from rolecall.core.errors import ConfigError
-from rolecall.learn.notices import warn_once
+from rolecall.core.notices import warn_once
 from rolecall.learn.objectives import Objective
 
 _PLAIN = (type(None), bool, int, float, str)

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.learn import merging
 from rolecall.learn.codecs.text import Makers, build
-from rolecall.learn.notices import warn_once
 from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives, overrides
 from rolecall.learn.transforms import STAGES, ClipNorm, Scale, SignFlip, Transform
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged, watch_imported
-from rolecall.learn.notices import warn_once
 
 T = TypeVar("T")
 

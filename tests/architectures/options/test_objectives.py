@@ -15,6 +15,7 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import CATALOGUE, dpsgd, fedavg, fedbuff, feddyn, fedprox, fedsgd, moon, prsgd
 from rolecall.architectures.base import Trainer
+from rolecall.core.notices import forget_warnings
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import (
     MLP,
@@ -27,7 +28,6 @@ from rolecall.learn import (
     TorchModel,
     Update,
 )
-from rolecall.learn.notices import forget_warnings
 from rolecall.learn.privacy import SecureSum
 from tests.architectures.conftest import small_net, small_shards
 from tests.architectures.families import MATRIX

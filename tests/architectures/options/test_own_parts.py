@@ -7,9 +7,9 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import fedavg
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import LogisticRegression, OptimizerState, weighted_mean
 from rolecall.learn.codecs import Uncompressed
-from rolecall.learn.notices import forget_warnings
 
 
 def run(*, checkpoints=None, **options):

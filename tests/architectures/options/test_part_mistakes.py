@@ -11,9 +11,9 @@ import torch
 
 import rolecall as rc
 from rolecall.architectures import fedavg
+from rolecall.core.notices import forget_warnings
 from rolecall.errors import ConfigError
 from rolecall.learn import ArrayDataset, ClipNorm, Objective, ProximalTerm, Transform
-from rolecall.learn.notices import forget_warnings
 from tests.architectures.conftest import small_net, small_shards
 
 SITES = [ArrayDataset(x, y, 3) for x, y in small_shards()[:2]]

@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import rolecall as rc
 from rolecall.architectures import CATALOGUE, fedavg, fedbuff, fedsgd
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, FedAdam, TorchModel, Update, train
-from rolecall.learn.notices import forget_warnings
 from rolecall.learn.privacy import CentralDP
 from tests.architectures.conftest import small_net, small_shards
 

@@ -14,8 +14,8 @@ from torch.utils.data import TensorDataset
 
 import rolecall as rc
 from rolecall.architectures import allreduce, fedavg, fedsgd, moon
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import Objective, TorchModel
-from rolecall.learn.notices import forget_warnings
 
 GENERATOR = torch.Generator().manual_seed(1)
 TOKENS, LABELS = torch.randint(1, 20, (16, 8), generator=GENERATOR), torch.randint(3, (16,), generator=GENERATOR)

@@ -14,8 +14,8 @@ import pytest
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import dpsgd, fedavg, ssp
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import JaxModel
-from rolecall.learn.notices import forget_warnings
 from tests.learn.adapters.common import (
     CLASSES,
     TARGETS,

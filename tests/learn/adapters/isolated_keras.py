@@ -15,8 +15,8 @@ from keras import layers
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures import allreduce, ditto, dpsgd, fedavg, fedprox, hermes, scaffold, selsync, ssp
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import KerasModel
-from rolecall.learn.notices import forget_warnings
 from tests.learn.adapters.common import (
     CLASSES,
     TARGETS,

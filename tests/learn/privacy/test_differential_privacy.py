@@ -122,8 +122,8 @@ def test_opacus_noise_from_the_seed_of_the_run_gets_a_warning(by_function, has_g
     opacus = pytest.importorskip("opacus")
     import torch
 
+    from rolecall.core.notices import forget_warnings
     from rolecall.learn import TorchModel
-    from rolecall.learn.notices import forget_warnings
 
     def make_optimizer(parameters, lr):
         generator = torch.Generator().manual_seed(secrets.randbits(63)) if has_generator else None

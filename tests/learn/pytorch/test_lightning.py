@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader, TensorDataset
 import rolecall as rc
 from rolecall.app.portable import packed, unpacked
 from rolecall.architectures import allreduce, dpsgd, fedavg, fedsgd, qfedavg
+from rolecall.core.notices import forget_warnings
 from rolecall.errors import ConfigError
 from rolecall.learn import TorchModel
-from rolecall.learn.notices import forget_warnings
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 DATA = TensorDataset(X, (X[:, 0] > 0).long())

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import TorchModel
-from rolecall.learn.notices import forget_warnings
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, TorchModel, TrainingContext, gradient_at, train
 from rolecall.learn.data.items import dataset_of
-from rolecall.learn.notices import forget_warnings
 
 from .test_torch_model import blobs, dropping, normalising, plain
 
@@ -387,7 +387,7 @@ def test_an_optimizer_whose_state_is_lost_after_each_step_is_reported(caplog: An
             nn.functional.cross_entropy(module(x), y).backward()
         torch.optim.SGD(module.parameters(), context.lr, momentum=0.9).step()
 
-    from rolecall.learn.notices import forget_warnings
+    from rolecall.core.notices import forget_warnings
 
     forget_warnings()
     for function, steps, is_reported in (

@@ -11,6 +11,7 @@ import numpy as np
 
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.errors import CallerError
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import seed_for
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
@@ -18,7 +19,6 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import ArrayDataset, BatchOrder, Dataset, as_float, count_epoch
 from rolecall.learn.data.items import ItemDataset, dataset_of
 from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, Update
-from rolecall.learn.notices import warn_once
 
 FIXED_LR: Final = 1.0
 """The `default_lr` of a model whose rate cannot be set, such as one with a schedule."""

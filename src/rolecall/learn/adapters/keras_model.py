@@ -13,6 +13,7 @@ import numpy as np
 
 from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.imports import require_package
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import PrivateRandom, lent, seed_for
 from rolecall.core.tensor_buffers import Array, Part
 from rolecall.core.tensors import Tensors
@@ -29,7 +30,6 @@ from rolecall.learn.adapters.base import (
 )
 from rolecall.learn.data.dataset import Dataset, to_numpy
 from rolecall.learn.model import Gradient, Score, Trained
-from rolecall.learn.notices import warn_once
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
 _GIVE_FUNCTION: Final = "Give the builder a top-level function that creates and compiles the model"

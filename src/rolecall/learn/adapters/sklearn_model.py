@@ -13,13 +13,13 @@ import numpy as np
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.core.imports import require_package
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import ELEMENT_SEED, seed_for, taking_turns
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.adapters.base import FIXED_LR, ModelAdapter, make_score, read_arrays
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.model import Score, Update
-from rolecall.learn.notices import warn_once
 from rolecall.learn.plans import DEFAULT_BATCH_SIZE
 
 _METHODS: Final[dict[str, tuple[str, ...]]] = {

@@ -12,11 +12,11 @@ import torch
 from torch import nn
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.data.dataset import BatchOrder, Dataset, Indices, batches_of_epoch, epochs_of_batches
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import resolve_batch_size
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.devices import CPU, Device, device_here
 from rolecall.learn.pytorch.drawing import DrawPolicy, DrawStream, exclude_others
 from rolecall.learn.pytorch.heads import HeadWatch

@@ -19,6 +19,7 @@ import torch
 from torch.utils.data import Dataset
 
 from rolecall.core.errors import CallerError
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import (
     GENERATORS,
     PrivateRandom,
@@ -30,7 +31,6 @@ from rolecall.core.randomness import (
     running_alone,
     unwatched,
 )
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import announce_default_generator, announce_settings, wrap_batch_reads
 from rolecall.learn.pytorch.redirecting import SHARED
 

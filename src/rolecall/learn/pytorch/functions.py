@@ -13,9 +13,9 @@ from torch.utils.data import DataLoader
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.learn.metrics import as_number, metrics_fault
 from rolecall.learn.model import TrainingContext
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.lightning import is_lightning_module
 from rolecall.learn.pytorch.module_pool import WorkingCopy

@@ -19,10 +19,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from rolecall.core.errors import ConfigError, summary_of
+from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import as_number
 from rolecall.learn.model import NO_TENSORS, TrainingContext
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.frozen_weights import compute_checksums
 from rolecall.learn.pytorch.lightning_optimizers import Optimization

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed
 from rolecall.learn.pytorch.schedules import ResumedSchedule
 

@@ -20,12 +20,12 @@ from torch.utils.data import BatchSampler, DataLoader, Sampler, Subset, TensorDa
 from torch.utils.data import Dataset as TorchData
 
 from rolecall.core.context import stop_if_cancelled
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import lend
 from rolecall.learn.data.dataset import Dataset, Indices, to_numpy
 from rolecall.learn.data.hugging import is_hugging
 from rolecall.learn.data.items import ItemDataset
 from rolecall.learn.data.streams import SampleStream
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.batching import Epoch
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.drawing import guard_reads

@@ -13,8 +13,8 @@ import torch.nn.functional as F
 from torch import nn
 
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
+from rolecall.core.notices import warn_once
 from rolecall.learn.data.access import reveal
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.language import is_causal_lm, is_transformers_model
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]

@@ -12,9 +12,9 @@ import torch
 from torch import nn
 
 from rolecall.core.errors import CallerError
+from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import TrainingContext
-from rolecall.learn.notices import warn_once
 from rolecall.learn.objectives import (
     AnyObjective,
     Objective,

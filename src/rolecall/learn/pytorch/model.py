@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 import numpy as np
 
 from rolecall.core.errors import CallerError, ConfigError, WrongType, summary_of
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import ELEMENT_SEED, is_packaged, repeatable
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
@@ -29,7 +30,6 @@ from rolecall.learn.model import (
     resolve_batch_size,
     select_state,
 )
-from rolecall.learn.notices import warn_once
 from rolecall.learn.objectives import AnyObjective, Objective, ObjectiveCall, list_objectives, overrides
 
 if TYPE_CHECKING:

@@ -18,11 +18,11 @@ import torch
 from torch import nn
 
 from rolecall.core.errors import CallerError
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import PrivateRandom, states
 from rolecall.core.tensor_buffers import Array, Layout, TensorSpec, layout_of, name_dtype
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch import internals
 from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.entries import Entries

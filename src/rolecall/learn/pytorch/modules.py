@@ -17,8 +17,8 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import PrivateRandom, states
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import find_uncompiled, has_gradient_hooks, name_parameters
 
 _INITIAL = 0  # a purpose of a seed

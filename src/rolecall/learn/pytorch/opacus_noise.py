@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import list_hook_tables, tree_leaves
 
 _WRAPPER_FRAMES = 12

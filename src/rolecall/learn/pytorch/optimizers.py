@@ -20,11 +20,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, ConfigError, nearest
+from rolecall.core.notices import warn_once
 from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.line_search import AddedLoss
 from rolecall.learn.pytorch.minimizing import Minimization

@@ -14,10 +14,10 @@ from torch import nn
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, summary_of
+from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import Dataset, Indices, as_numbers
 from rolecall.learn.data.items import LABELS, ItemDataset
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.language import is_seq2seq
 

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from rolecall.core.errors import CallerError
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import PrivateRandom
 from rolecall.core.tensor_buffers import Array, Part
 from rolecall.core.tensors import Tensors
@@ -24,7 +25,6 @@ from rolecall.core.vector_math import initialize_vector_math
 from rolecall.learn.data.dataset import Dataset, Indices
 from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
-from rolecall.learn.notices import warn_once
 from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import select_entries
 from rolecall.learn.pytorch.internals import BatchNorm, count_writes

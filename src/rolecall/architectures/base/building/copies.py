@@ -11,8 +11,8 @@ from msgspec import UNSET, structs
 
 import rolecall as rc
 from rolecall.core.errors import summary_of
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
-from rolecall.learn.notices import warn_once
 
 
 def with_own_copies(element: rc.ElementSpec) -> rc.ElementSpec:

@@ -1,4 +1,4 @@
-"""Warnings about a model, its data or a user's part, which all clients of a process would repeat in each round."""
+"""Warnings that all roles of a process would otherwise repeat in each round."""
 
 from __future__ import annotations
 
