@@ -192,7 +192,7 @@ def test_fixed_point_sums_never_wrap_around(bits):
     np.testing.assert_allclose(encoding.decode(total), 7 * values, rtol=1e-15, atol=7 * 2.0**-9)
     assert (np.abs(encoding.decode(encoding.encode(values, 7, truncate=True))) <= np.abs(values)).all()
     for value in largest * 1.001, -largest * 1.001, np.nan, np.inf:
-        with pytest.raises(FixedPointOverflow, match="Raise `bits` or `step`"):
+        with pytest.raises(FixedPointOverflow, match="Raise `bits` or `step`" if bits == 32 else "Raise `step`"):
             encoding.encode([0, value], 7)
     with pytest.raises(FixedPointOverflow):
         encoding.encode([2.0 ** (bits - 9) / 4], 4)

@@ -8,7 +8,8 @@ import numpy as np
 import numpy.typing as npt
 
 from rolecall.core.errors import RolecallError
-from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensor_buffers import Array, Spec, TensorSpec
+from rolecall.learn.privacy.changes import list_spans
 
 
 class FixedPointOverflow(RolecallError):
@@ -27,8 +28,10 @@ class FixedPoint:
         """The type of encoded values."""
         return np.dtype(f"uint{self.bits}")
 
-    def encode(self, values: npt.ArrayLike, summands: int, *, truncate: bool = False) -> Array:
+    def encode(self, values: npt.ArrayLike, summands: int, *, truncate: bool = False, spec: Spec = ()) -> Array:
         """Round values to the nearest step, or with `truncate` towards zero, which never increases their norm.
+
+        `spec` is that of the tensors whose `flat` the values are, so that an error can name one.
 
         Raises:
             FixedPointOverflow: a value is not finite, or the sum of `summands` such values could wrap around.
@@ -37,11 +40,18 @@ class FixedPoint:
         (np.trunc if truncate else np.rint)(scaled, out=scaled)
         limit = (2 ** (self.bits - 1) - 1) // summands
         if not float(np.maximum(scaled.max(initial=0), -scaled.min(initial=0))) <= limit:
-            raise FixedPointOverflow(
-                f"a weighted value is not within ±{limit * self.step:.3g}, the range of a secure sum of {summands} "
-                f"with bits={self.bits} and step={self.step:.3g}. Raise `bits` or `step`, or lower the learning rate."
-            )
+            entry = next((entry for entry, span in list_spans(spec) if not (abs(scaled[span]) <= limit).all()), None)
+            raise self._describe_overflow(entry, limit * self.step, summands)
         return scaled.astype(f"int{self.bits}").view(self.dtype)
+
+    def _describe_overflow(self, entry: TensorSpec | None, limit: float, summands: int) -> FixedPointOverflow:
+        tensor, part = ("", None) if entry is None else (f" of {entry.name!r}", entry.part)
+        problem = f"a weighted value{tensor} is not within ±{limit:.3g}, the range of a secure sum of {summands}"
+        if part == "counter":
+            return FixedPointOverflow(f"{problem}. Keep it at each client, with the model's local=.")
+        settings = "`bits` or `step`" if self.bits < 64 else "`step`"
+        cure = f"Raise {settings}, or {'scale the inputs' if part == 'statistics' else 'lower the learning rate'}"
+        return FixedPointOverflow(f"{problem} with bits={self.bits} and step={self.step:.3g}. {cure}.")
 
     def decode(self, total: Array) -> npt.NDArray[np.float64]:
         """Return the numbers that encoded values, or their sums, stand for."""

@@ -10,17 +10,18 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rolecall.core.tensor_buffers import Array
+from rolecall.core.tensor_buffers import Array, Part, Spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import WeightedMean, Weighting
 from rolecall.learn.metrics import numbers
 from rolecall.learn.model import Update
-from rolecall.learn.privacy.changes import AVERAGED, apply_change, compute_change, freeze_buffers
-from rolecall.learn.privacy.fixed_point import FixedPoint, FixedPointOverflow
+from rolecall.learn.privacy.changes import AVERAGED, apply_change, compute_change, freeze_buffers, list_spans
+from rolecall.learn.privacy.fixed_point import FixedPoint
 from rolecall.learn.privacy.mechanisms import clip_change
+from rolecall.learn.privacy.score_sums import DIGITS, LARGEST, to_digits, to_floats
 
 _WIDE: Final = FixedPoint(64, 2.0**-24)
-"""The encoding of all but the change to the model: few numbers, which may be large."""
+"""The encoding of counters, weights and counts: few numbers, which may be large."""
 _TOTALS: Final = 5
 
 
@@ -79,10 +80,11 @@ class SummandFormat(msgspec.Struct, frozen=True):
         count, total = _WIDE.decode(vectors[0]).tolist()
         return math.ldexp(1.0, -min(512, max(-512, round(total / max(1.0, count)))))
 
-    def is_resolved(self, total: UpdateSum) -> bool:
-        """Return whether any value of the summed change stands out from the errors of rounding."""
-        largest = max(total.change.max(initial=0), -total.change.min(initial=0))
-        return bool(largest > 4 * self.fixed_point.step * math.sqrt(total.clients))
+    def is_resolved(self, total: UpdateSum, params: Tensors) -> bool:
+        """Return whether the summed change of any trained value stands out from the errors of rounding."""
+        spans = list_spans(_only(self._get_origin(params), AVERAGED))
+        trained = (total.change[span] for entry, span in spans if entry.part == "trained")
+        return any(abs(each).max(initial=0) > 4 * self.fixed_point.step * math.sqrt(total.clients) for each in trained)
 
     def encode(self, update: Update, params: Tensors, trained: int) -> Summand:
         """Encode a valid update of `params`, for which `trained` samples were read; raise `FixedPointOverflow`."""
@@ -98,13 +100,14 @@ class SummandFormat(msgspec.Struct, frozen=True):
             counters[:] = 0  # they get no noise
         metrics, omitted = dict[str, Array](), list[str]()
         for name, value in numbers(update).items():
-            try:
-                metrics[name] = _WIDE.encode([value * update.samples, update.samples], self.clients)
-            except FixedPointOverflow:
+            if abs(value * update.samples) < LARGEST:
+                metrics[name] = to_digits(np.array([value * update.samples, update.samples], np.float64))
+            else:
                 omitted.append(name)
+        averaged = _only(params, AVERAGED)
         return Summand(
-            self.fixed_point.encode(change, self.clients, truncate=self.bound is not None),
-            _WIDE.encode(counters, self.clients),
+            self.fixed_point.encode(change, self.clients, truncate=self.bound is not None, spec=averaged),
+            _WIDE.encode(counters, self.clients, spec=_only(params, ("counter",))),
             _WIDE.encode([1, weight, update.samples, trained, vote], self.clients),
             metrics,
             omitted,
@@ -115,7 +118,7 @@ class SummandFormat(msgspec.Struct, frozen=True):
 
     def to_vectors(self, summand: Summand, metrics: Sequence[str]) -> list[Array]:
         """Return the vectors to mask, given the names of the metrics of all clients."""
-        missing = np.zeros(2, _WIDE.dtype)
+        missing = np.zeros(2 * DIGITS, _WIDE.dtype)
         scalars = np.concatenate([summand.totals, *(summand.metrics.get(name, missing) for name in metrics)])
         return [summand.change, summand.counters, scalars]
 
@@ -123,15 +126,15 @@ class SummandFormat(msgspec.Struct, frozen=True):
         """Return arrays with the types and sizes of those of `to_vectors`."""
         change = sum(entry.size for entry in self._get_origin(params).spec if entry.part in AVERAGED)
         counters = sum(entry.size for entry in params.spec if entry.part == "counter")
-        scalars = _TOTALS + 2 * len(metrics)
+        scalars = _TOTALS + 2 * DIGITS * len(metrics)
         return [np.empty(change, self.fixed_point.dtype), *(np.empty(n, _WIDE.dtype) for n in (counters, scalars))]
 
     def decode(self, vectors: Sequence[Array], metrics: Sequence[str]) -> UpdateSum:
         """Decode the sum of the vectors of the clients."""
         change, counters, encoded = vectors
-        scalars = _WIDE.decode(encoded).tolist()
-        clients, weight, samples, trained, votes = scalars[:_TOTALS]
-        triples = zip(metrics, scalars[_TOTALS::2], scalars[_TOTALS + 1 :: 2], strict=True)
+        clients, weight, samples, trained, votes = _WIDE.decode(encoded[:_TOTALS]).tolist()
+        sums = to_floats(encoded[_TOTALS:].view(np.int64)).tolist()
+        triples = zip(metrics, sums[::2], sums[1::2], strict=True)
         return UpdateSum(
             change=self.fixed_point.decode(change),
             counters=_WIDE.decode(counters),
@@ -142,3 +145,7 @@ class SummandFormat(msgspec.Struct, frozen=True):
             votes=votes,
             metrics={name: total / count for name, total, count in triples if count > 0},
         )
+
+
+def _only(params: Tensors, parts: tuple[Part, ...]) -> Spec:
+    return tuple(entry for entry in params.spec if entry.part in parts)

@@ -473,7 +473,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         if secure.neighbours is not None and (risk := secure.compute_exposure(count)) > _NOTABLE_EXPOSURE:
             text = "with neighbours=%d, the corrupt clients can unmask another with a probability of up to %.2g a round"
             warn_once(self, None, f"{text}. Raise `neighbours` or `threshold`, or omit both", secure.neighbours, risk)
-        if not format.is_resolved(total):
+        if not format.is_resolved(total, params):
             text = "in round %d, the changes are zero or lost in rounding to the secure sum's step of %.2g"
             warn_once(self, None, f"{text}. Lower `step`, or raise `bits`", round, format.fixed_point.step)
         means = {f"train_{name}": mean for name, mean in total.metrics.items()}

@@ -72,8 +72,8 @@ class NeighbourSum:
         groups = await peer.exchange(own, round, to=await peer.neighbours_in(round), sources=heard, phase="group")
 
         def mask_all() -> dict[rc.RoleId, MaskedModel]:
-            values = params.only(*AVERAGED).flat.astype(np.float64)
-            return {to: self._mask(private, values, to, group) for to, group in groups.items()}
+            averaged = params.only(*AVERAGED)
+            return {to: self._mask(private, averaged, to, group) for to, group in groups.items()}
 
         try:
             masked = await peer.compute(mask_all, cost=0)
@@ -102,7 +102,7 @@ class NeighbourSum:
         messages = {who: received.get(who, MaskedModel()) for who in members}
         return await merging(self.peer, like, self._unmask, messages, like)
 
-    def _mask(self, private: X25519PrivateKey, values: npt.NDArray[Any], to: str, group: MaskingGroup) -> MaskedModel:
+    def _mask(self, private: X25519PrivateKey, model: Tensors, to: str, group: MaskingGroup) -> MaskedModel:
         name = self.peer.id
         if len(group.keys) < 2 or name not in group.keys or name not in group.weights:
             return MaskedModel()
@@ -110,7 +110,8 @@ class NeighbourSum:
             added, subtracted = derive_pair_keys(name, private, group.keys, str(to))
         except ValueError:  # an invalid key
             return MaskedModel()
-        vectors = [self.fixed_point.encode(values * group.weights[name], len(group.keys)), create_checksum()]
+        values = np.multiply(model.flat, group.weights[name], dtype=np.float64)
+        vectors = [self.fixed_point.encode(values, len(group.keys), spec=model.spec), create_checksum()]
         apply_masks(vectors, added, subtracted)
         return MaskedModel(vectors)
 
@@ -119,7 +120,8 @@ class NeighbourSum:
         total, checksum = np.zeros(averaged.size, self.fixed_point.dtype), np.zeros_like(create_checksum())
         for who, message in messages.items():
             if not have_layout(message.vectors, [total, checksum]):
-                raise SecureSumFailed(f"the masked model of {who} is missing or has the wrong size")
+                cause = "as when it is beyond the range of the sum"
+                raise SecureSumFailed(f"the masked model of {who} is missing or has the wrong size, {cause}")
             total += message.vectors[0]
             checksum += message.vectors[1]
         if checksum[0] != len(messages):

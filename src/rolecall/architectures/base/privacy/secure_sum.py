@@ -400,4 +400,5 @@ class _Stages:
                 raise SecureSumFailed(f"{who} ended its part of a secure sum early.")
             return cast(SecureReply, reply)
         channel = "train_securely" if self.sums_updates else "evaluate_securely"
-        raise rc.errors.DeadlineExceeded(f"{who}.{channel}", deadline_s or 0)
+        stage = "Masking takes time for each parameter and neighbour" if order and order.shares else ""
+        raise rc.errors.DeadlineExceeded(f"{who}.{channel}", deadline_s or 0, stage)
