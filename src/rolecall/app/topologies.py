@@ -35,7 +35,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, SupportsFloat
 
 from rolecall.app.edge_lists import MemberNames, parse_edges, parse_pairs
 from rolecall.core.call_text import split_call
@@ -43,6 +43,7 @@ from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.file_formats import read_at_most
 from rolecall.core.ids import natural_key
+from rolecall.core.notices import warn_once
 
 if TYPE_CHECKING:
     import networkx
@@ -108,12 +109,30 @@ def parse_changing(topology: str) -> tuple[str, Any] | None:
 def list_pairs(graph: Any) -> list[tuple[Any, Any]]:
     """Return the edges of a networkx graph, a mapping of members to their neighbours, or an iterable of pairs."""
     try:
-        if isinstance(graph, Mapping):
-            return [(member, other) for member, others in graph.items() for other in others]
-        return [(one, other) for one, other in (graph.edges() if hasattr(graph, "edges") else graph)]
+        weights = _read_weights(graph)
     except (TypeError, ValueError):
         hint = "Give a name such as 'ring', a path, a networkx graph, or pairs of names or zero-based numbers"
         raise ConfigError("topology", f"this {type(graph).__name__} is not a list of edges", hint=hint) from None
+    pairs = [pair for pair, weight in weights if weight]
+    if any(weight not in (0, 1) for _, weight in weights):
+        warn_once("The weights of the topology's edges are not used: the architecture has its own rule for weights.")
+    if hasattr(graph, "is_directed") and not all(graph.has_edge(other, one) for one, other in pairs):
+        warn_once("The directions of the topology's edges are not used: each edge connects both ways.")
+    return pairs
+
+
+def _read_weights(graph: Any) -> list[tuple[tuple[Any, Any], float]]:
+    """Return each edge with its weight, which is 1 where none is given, and 0 for a zero of a mixing matrix."""
+    rows = getattr(graph, "adj", graph)
+    if not isinstance(rows, Mapping):
+        return [((one, other), 1) for one, other in (graph.edges() if hasattr(graph, "edges") else graph)]
+    edges = graph.edges() if rows is not graph else ((one, other) for one, others in rows.items() for other in others)
+    found = []
+    for one, other in edges:
+        data = rows[one][other] if isinstance(rows[one], Mapping) else None
+        weight = data.get("weight") if isinstance(data, Mapping) else data
+        found.append(((one, other), float(weight) if isinstance(weight, SupportsFloat) else 1.0))
+    return found
 
 
 def describe_graph(graph: Any) -> str:

@@ -1,15 +1,19 @@
-"""A user's rule, server optimizer, codec or schedule that cannot work as written is reported by its name."""
+"""A user's rule, optimizer, codec, schedule, role or graph that cannot work as written is reported by its name."""
 
 from __future__ import annotations
 
+import networkx as nx
 import numpy as np
 import pytest
+from msgspec.structs import asdict
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import dpsgd, fedavg
+from rolecall.architectures.base import ClientSelector, Trainer
 from rolecall.core.notices import forget_warnings
-from rolecall.learn import LogisticRegression, OptimizerState, weighted_mean
+from rolecall.learn import EarlyStopping, LogisticRegression, OptimizerState, weighted_mean
 from rolecall.learn.codecs import Uncompressed
+from rolecall.learn.stopping import StoppingState
 
 
 def run(*, checkpoints=None, **options):
@@ -92,3 +96,103 @@ class Forgetful:
 def test_wrong_types_name_the_part(options, message):
     with pytest.raises(rc.errors.RolecallError, match=message):
         run(**options)
+
+
+class LeastUsed(ClientSelector):
+    async def setup(self):
+        self._used, self.constant = {}, [1, 2]
+
+    @rc.service
+    async def select(self, round, clients):
+        chosen = min(clients, key=lambda client: self._used.get(client, 0))
+        self._used[chosen] = self._used.get(chosen, 0) + self.constant[0]
+        return [chosen]
+
+
+class SavingLeastUsed(LeastUsed):
+    def snapshot(self):
+        return self._used
+
+    def restore(self, snapshot):
+        self._used = snapshot
+
+
+class CountingTrainer(Trainer):
+    calls = 0
+
+    async def fitted(self, params, step, **more):
+        self.calls += 1
+        return await super().fitted(params, step, **more)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"selector": LeastUsed}, "LeastUsed changes its attribute '_used'"),
+        ({"trainer": CountingTrainer}, "CountingTrainer changes its attribute 'calls'"),
+        (
+            {"trainer": CountingTrainer, "clients": 1200, "fraction": 0.01},
+            "CountingTrainer changes its attribute 'calls'",
+        ),
+    ],
+)
+def test_an_attribute_that_a_checkpoint_loses_is_reported(options, text, caplog, tmp_path):
+    forget_warnings()
+    run(**options)
+    assert "changes its attribute" not in caplog.text
+    run(checkpoints=tmp_path, **options)
+    assert caplog.text.count("changes its attribute") == caplog.text.count(text) == 1
+
+
+def test_attributes_of_a_role_with_its_own_snapshot_get_no_warning(caplog, tmp_path):
+    forget_warnings()
+    run(checkpoints=tmp_path, selector=SavingLeastUsed)
+    assert "changes its attribute" not in caplog.text
+
+
+class WithCount(StoppingState, frozen=True):
+    count: int = 0
+
+
+class CountingStopper(EarlyStopping):
+    def update(self, state, round, values):
+        return WithCount(**asdict(super().update(state, round, values)) | {"count": round})
+
+
+def test_fields_that_a_stopper_adds_to_its_state_are_reported(caplog):
+    forget_warnings()
+    run(early_stopping=CountingStopper(), test="digits")
+    assert caplog.text.count("CountingStopper.update returns a WithCount") == 1
+
+
+def weighted_ring():
+    graph = nx.cycle_graph(4)
+    graph.edges[0, 1]["weight"] = 0.9
+    return graph
+
+
+def mixing_matrix():
+    return {one: {other: 0 if (one - other) % 4 == 2 else 1 / 3 for other in range(4)} for one in range(4)}
+
+
+@pytest.mark.parametrize("is_changing", [False, True])
+@pytest.mark.parametrize(
+    ("make_graph", "text"),
+    [
+        (weighted_ring, "weights"),
+        (mixing_matrix, "weights"),
+        (lambda: nx.cycle_graph(4, nx.DiGraph), "directions"),
+        (lambda: nx.cycle_graph(4).to_directed(), None),
+        (lambda: nx.to_dict_of_dicts(nx.cycle_graph(4)), None),
+        (lambda: nx.from_numpy_array(nx.to_numpy_array(nx.cycle_graph(4))), None),
+    ],
+)
+def test_what_a_graph_loses_is_reported(make_graph, text, is_changing, caplog):
+    def train(graph):
+        topology = (lambda round, ids, rng: graph) if is_changing else graph
+        app = dpsgd.app(LogisticRegression, "digits", clients=4, rounds=2, topology=topology)
+        return rc.run_sync(app, engine="sim", seed=1).final
+
+    forget_warnings()
+    assert train(make_graph()).distance(train(nx.cycle_graph(4))) == 0
+    assert [text in message for message in caplog.messages if "topology" in message] == [True] * bool(text)

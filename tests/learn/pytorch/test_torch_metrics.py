@@ -170,3 +170,26 @@ def test_an_object_picks_what_it_needs_of_the_outputs() -> None:
     model = TorchModel(Pair, loss=first, metrics={"mean": lambda outputs, targets: math.nan})
     with pytest.raises(CallerError, match="found a tuple, and functions take outputs and targets that are tensors"):
         model.evaluate(model.parameters(), data)
+
+
+def overwrite(outputs, labels):
+    outputs[:, 0] = -1e9
+    labels //= 5
+    return 0.0
+
+
+class Overwriting:
+    def update(self, outputs, labels):
+        overwrite(outputs, labels)
+
+    def compute(self):
+        return 0.0
+
+
+@pytest.mark.parametrize("first", [overwrite, Overwriting()])
+def test_a_metric_that_writes_to_its_arguments_changes_no_other(first):
+    data, model = points(200), TorchModel(Same, metrics={"first": first, **BOTH})
+    wanted = f1_score(data.y, data.x.argmax(1), average="macro")
+    for _ in range(2):
+        found = model.evaluate(model.parameters(), data).metrics
+        assert (found["f1"], found["torch_f1"]) == pytest.approx((wanted, wanted))

@@ -15,13 +15,14 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures.base.host import merging
 from rolecall.core.errors import ConfigError, WrongType
-from rolecall.core.tensor_buffers import Part, Spec, TensorSpec, layout_of
+from rolecall.core.notices import warn_once
+from rolecall.core.tensor_buffers import Part, TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, Uncompressed, decode_update
-from rolecall.learn.codecs.vectors import plan_of
+from rolecall.learn.codecs.base import encode_update
+from rolecall.learn.codecs.vectors import join_tensors, plan_of
 from rolecall.learn.model import NO_TENSORS
-from rolecall.learn.user_parts import call_part
 
 EXACT: Final = ("statistics", "counter", "frozen")
 """The parts of a model that no codec sees."""
@@ -54,7 +55,7 @@ def encode_trained(
     """Return the trained tensors encoded, as their difference from `start` if it is given, and the codec's state."""
     trained = values.only("trained")
     change = trained if start is None else trained - start.only("trained")
-    return call_part(codec, "Use the argument `rng`", codec.encode, change, state, rng)
+    return encode_update(codec, change, state, rng)
 
 
 def decode_trained(
@@ -128,20 +129,15 @@ def require_model_codec(codec: Codec | None, option: str, problem: str) -> Codec
 
 def encode_model(codec: Codec, params: Tensors, rng: np.random.Generator) -> EncodedModel:
     """Return a model as a message, by a codec for which `encodes_models` holds."""
-    return EncodedModel(encode_trained(codec, params, None, None, rng)[0], params.only(*EXACT), params.spec)
+    encoded, state = encode_trained(codec, params, None, None, rng)
+    if state is not None:
+        warn_once(f"{type(codec).__name__} returns a state, but gets None whenever it encodes a whole model here.")
+    return EncodedModel(encoded, params.only(*EXACT), params.spec)
 
 
 def decode_model(codec: Codec, sent: EncodedModel) -> Tensors:
     """Return the model that `encode_model` encoded; raise `MalformedUpdate`."""
     return decode_trained(codec, sent.encoded, _zeros(sent.spec), None, sent.others)
-
-
-def join_tensors(parts: Iterable[Tensors], spec: Spec) -> Tensors:
-    """Return the model that is made of these parts, with one copy; of two tensors with one name, the later counts."""
-    layout = layout_of(spec)
-    buffers = layout.filled({name: array for part in parts for name, array in part.items()})
-    raw = (buffer.view(np.uint8).data for buffer in buffers)
-    return Tensors.from_buffers(spec, list(zip(layout.sizes, raw, strict=True)))
 
 
 def _zeros(spec: tuple[TensorSpec, ...]) -> Tensors:

@@ -16,6 +16,7 @@ from rolecall.architectures.base.peers.replicas import PeerState, Replica
 from rolecall.architectures.base.rounds.coordinators import FederationState, RoundCoordinator
 from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.architectures.base.training.testers import PeriodicTests
+from rolecall.core.notices import warn_once
 from rolecall.core.records import Loggable
 from rolecall.core.scores import average_metric
 from rolecall.core.tensors import Tensors
@@ -84,6 +85,9 @@ class _Stopper(rc.Extension, Tolerant):
         A test that `is_extra` is only due since its round is the last. It must not count if the run is extended.
         """
         after, version = self.early_stopping.update(before, round, values), self._count_model_updates(round)
+        if type(after) is not StoppingState:
+            returned = f"{type(self.early_stopping).__name__}.update returns a {type(after).__name__}"
+            warn_once(f"{returned}, but checkpoints and messages hold only the fields of StoppingState. Use those.")
         if is_extra:
             return structs.replace(before, round=round) if before else structs.replace(after, best=-math.inf)
         waited = min(after.waited, before.waited) if before is not None and before.version == version else after.waited

@@ -10,11 +10,15 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import structs
 
-from rolecall.core.errors import CallerError, ConfigError, WrongType
+from rolecall.core.attributes import find_changed, mark_attributes
+from rolecall.core.errors import CallerError, ConfigError, WrongType, summary_of
+from rolecall.core.notices import warn_once
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensor_buffers import DTYPES, Array, Spec, layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.vectors import plan_of
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.user_parts import call_part
 
 
 class MalformedUpdate(CallerError):
@@ -125,6 +129,26 @@ class VectorCodec(ABC):
                 raise MalformedUpdate(f"it decodes to shape {list(vector.shape)}, expected [{plan.size}]")
             frozen = [unpack_exactly(encoded, "frozen", plan.frozen)] if "frozen" in encoded.arrays else []
             return plan.assemble(vector, unpack_exactly(encoded, "buffers", plan.buffer_spec), *frozen)
+
+
+def encode_update(
+    codec: Codec, delta: Tensors, state: Tensors | None, rng: np.random.Generator
+) -> tuple[Encoded, Tensors | None]:
+    """Return `codec.encode(delta, state, rng)`; report a user's codec that keeps state or draws numbers elsewhere."""
+    if is_packaged(codec):
+        return codec.encode(delta, state, rng)
+    name, before = type(codec).__name__, mark_attributes(codec)
+    try:
+        result = call_part(codec, "Use the argument `rng`", codec.encode, delta, state, rng)
+    except (KeyError, WrongType) as error:
+        if state is None:
+            raise
+        problem = f"{name}.encode failed with {summary_of(error).rstrip('.')}. Its state has {list(state)[:5]}"
+        raise CallerError(f"{problem}. If the run was resumed with another codec, use the earlier one.") from error
+    if (changed := find_changed(before, mark_attributes(codec))) is not None:
+        problem = "which the senders of a process may share, and checkpoints do not hold"
+        warn_once(f"{name} changes its attribute {changed!r}, {problem}. Let encode() return such values as its state.")
+    return result
 
 
 def decode_update(codec: Codec, encoded: Encoded, like: Tensors) -> Tensors:

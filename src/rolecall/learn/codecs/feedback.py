@@ -5,9 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn.codecs.base import Codec, Encoded, MalformedUpdate
+from rolecall.learn.codecs.base import Codec, Encoded, MalformedUpdate, encode_update
 from rolecall.learn.codecs.quantizers import ScaledSign
 from rolecall.learn.codecs.sparse import Sparsify
 from rolecall.learn.codecs.vectors import hold, plan_of
@@ -37,7 +38,7 @@ class ContractiveCodec:
     ) -> tuple[Encoded, Tensors | None, Array]:
         """Return the message, the next state, and the vector that the receiver will decode."""
         plan = plan_of(delta.spec)
-        encoded, state = self.codec.encode(delta, state, rng)
+        encoded, state = encode_update(self.codec, delta, state, rng)
         decoded = plan.vector(self.codec.decode(encoded, delta))
         square, product = (np.einsum("i,i->", decoded, other, dtype="f8") for other in (decoded, plan.vector(delta)))
         if not square > 2 * product:  # |x - q| <= |x|
@@ -74,6 +75,9 @@ class ErrorFeedback:
         """Return the message and the next state."""
         plan = plan_of(delta.spec)
         total, kept = plan.vector(delta), None
+        if state is not None and "residual" not in state:
+            warn_once("Error feedback starts without a residual: the run was resumed with the state of another codec.")
+            state = None
         if state is not None:
             total = total + state["residual"]
             delta = plan.assemble(total, base=delta)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
 
@@ -29,7 +30,9 @@ class VectorPlan:
         self.frozen = tuple(entry for entry in spec if entry.part == "frozen")
         dtypes = list(layout_of(self.trained).sizes)
         self.dtype: np.dtype[Any] = np.dtype(np.float64 if "float64" in dtypes else np.float32)
-        self.layer_sizes = [entry.size for dtype in dtypes for entry in self.trained if entry.dtype == dtype]
+        layers = [entry for dtype in dtypes for entry in self.trained if entry.dtype == dtype]
+        self._layers = tuple(msgspec.structs.replace(entry, dtype=self.dtype.name) for entry in layers)
+        self.layer_sizes = [entry.size for entry in layers]
         self.size = sum(self.layer_sizes)
         self._is_vector = len(self.trained) == len(spec) and dtypes == [self.dtype.name]
 
@@ -38,6 +41,10 @@ class VectorPlan:
         if self._is_vector and model.spec == self.spec:
             return model.flat
         return model.of_spec(self._split, "the model").only("trained").flat.astype(self.dtype, copy=False)
+
+    def as_layers(self, vector: Array) -> Tensors:
+        """Return a vector with the names and shapes of the trained floats, without rounding it or copying it."""
+        return plan_of(self._layers).assemble(vector)
 
     def buffers(self, model: Tensors) -> Tensors:
         """Return the tensors that are sent exactly."""
@@ -73,6 +80,14 @@ def hold(vector: Array, name: str = "vector") -> Tensors:
     """Return a vector as `Tensors`, the form of role state, without a copy; the caller must not write to it again."""
     dtype = _NAMES[vector.dtype]
     return Tensors.from_buffers([TensorSpec(name, dtype, vector.shape)], [(dtype, np.ascontiguousarray(vector).data)])
+
+
+def join_tensors(parts: Iterable[Tensors], spec: Spec) -> Tensors:
+    """Return the model that is made of these parts, with one copy; of two tensors with one name, the later counts."""
+    layout = layout_of(spec)
+    buffers = layout.filled({name: array for part in parts for name, array in part.items()})
+    raw = (buffer.view(np.uint8).data for buffer in buffers)
+    return Tensors.from_buffers(spec, list(zip(layout.sizes, raw, strict=True)))
 
 
 def _as_buffer_unless_float(entry: TensorSpec) -> TensorSpec:

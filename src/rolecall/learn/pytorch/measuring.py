@@ -96,12 +96,15 @@ class Measurement:
     def _add(self, outputs: Any, targets: torch.Tensor, loss: Criterion) -> None:
         compared = _on_cpu(loss.compared(outputs, targets))
         for name, metric in self._objects.items():
-            is_aligned = loss is not self._loss and type(metric).__module__.startswith("torchmetrics.")
+            is_known = type(metric).__module__.startswith("torchmetrics.")
+            is_aligned = loss is not self._loss and is_known
             found, wanted = _on_cpu(loss.shift_for_metrics(outputs, targets)) if is_aligned else compared
             if (task := get_task(metric)) and isinstance(found, torch.Tensor) and found.is_floating_point():
                 found = self._normalize(name, task, found, loss)
             elif name in self._widened:
                 found, wanted = tree_map_only(torch.Tensor, torch.Tensor.double, (found, wanted))
+            if not is_known:  # it may write to them, and the targets may be a view of the data
+                found, wanted = tree_map_only(torch.Tensor, torch.Tensor.clone, (found, wanted))
             _called(name, metric.update, found, wanted)
         if self._functions:
             self._batches.append(compared)
@@ -141,9 +144,8 @@ class Measurement:
     @torch.no_grad()
     def _compute(self) -> dict[str, float]:
         found = {name: _called(name, partial(compute_value, metric)) for name, metric in self._objects.items()}
-        if self._functions:
-            outputs, targets = (_joined(part) for part in zip(*self._batches, strict=True))
-            found |= {name: _called(name, metric, outputs, targets) for name, metric in self._functions.items()}
+        for name, metric in self._functions.items():  # each gets its own copy, to which it may write
+            found[name] = _called(name, metric, *map(_joined, zip(*self._batches, strict=True)))
         return _to_numbers(found)
 
 

@@ -76,12 +76,13 @@ class Choco:
         self, params: Tensors, state: SharingState, round: int, rng: np.random.Generator
     ) -> tuple[Encoded, SharingState]:
         plan, state = plan_of(params.spec), dict(state)
-        difference = hold(plan.vector(params) - state["estimate"].flat)
-        encoded, kept, correction = self.codec.compress(difference, state.pop("codec", None), rng)
+        difference = plan.as_layers(plan.vector(params) - state["estimate"].flat)
+        state.pop("codec", None)  # in earlier checkpoints, the state of a codec that got all layers as one vector
+        encoded, kept, correction = self.codec.compress(difference, state.pop("codec of layers", None), rng)
         estimate = state["estimate"].flat + correction
         state["estimate"] = hold(estimate)
         if kept is not None:
-            state["codec"] = kept
+            state["codec of layers"] = kept
         if state.pop("asked", None) is not None:
             encoded = Encoded({"estimate": estimate})
         checksum = _checksum(estimate)
@@ -99,8 +100,8 @@ class Choco:
         if is_whole := "estimate" in encoded.arrays:
             values = hold(encoded.array("estimate", plan.dtype, plan.size))
         else:
-            vector = hold(plan.vector(like))
-            values = self.codec.decode(encoded, vector).of_spec(vector.spec, "its correction")
+            layers = plan.as_layers(plan.vector(like))
+            values = self.codec.decode(encoded, layers).of_spec(layers.spec, "its correction")
         buffers = check_finite(unpack_exactly(encoded, "statistics", plan.buffer_spec))
         return _Correction(check_finite(values).flat, is_whole, int(checksums[0]), checksums[1:], buffers)
 

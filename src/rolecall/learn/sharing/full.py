@@ -9,11 +9,12 @@ import numpy as np
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensor_buffers import Part, layout_of
 from rolecall.core.tensors import Tensors
-from rolecall.learn.codecs.base import Codec, Encoded, decode_update, pack_exactly, unpack_exactly
-from rolecall.learn.codecs.vectors import hold, plan_of
+from rolecall.learn.codecs.base import Codec, Encoded, decode_update, encode_update, pack_exactly, unpack_exactly
+from rolecall.learn.codecs.vectors import hold, join_tensors, plan_of
 from rolecall.learn.sharing.base import SharingNeeds, SharingState, average, check_finite
 
-_SENT: tuple[Part, ...] = ("trained", "statistics", "counter")
+_EXACT: tuple[Part, ...] = ("statistics", "counter")
+_SENT: tuple[Part, ...] = ("trained", *_EXACT)
 
 
 class Full:
@@ -43,15 +44,19 @@ class Full:
         model = params.only(*_SENT)
         if self.codec is None:
             return pack_exactly("model", model), state
-        encoded, kept = self.codec.encode(model, state.get("codec"), rng)
-        plan = plan_of(model.spec)
-        error = plan.vector(model) - plan.vector(self.codec.decode(encoded, model))
+        trained = model.only("trained")
+        encoded, kept = encode_update(self.codec, trained, state.get("codec"), rng)
+        plan = plan_of(trained.spec)
+        error = plan.vector(trained) - plan.vector(self.codec.decode(encoded, trained))
+        encoded |= pack_exactly("statistics", model.only(*_EXACT))
         return encoded, {"error": hold(error)} | ({} if kept is None else {"codec": kept})
 
     def decode(self, encoded: Encoded, like: Tensors) -> Tensors:
         if self.codec is None:
             return check_finite(unpack_exactly(encoded, "model", layout_of(like.spec).only(_SENT).spec))
-        return check_finite(decode_update(self.codec, encoded, like.only(*_SENT)))
+        trained = decode_update(self.codec, encoded, like.only("trained"))
+        exact = unpack_exactly(encoded, "statistics", layout_of(like.spec).only(_EXACT).spec)
+        return check_finite(join_tensors([trained, exact], layout_of(like.spec).only(_SENT).spec) if exact else trained)
 
     def merge(
         self, params: Tensors, received: Mapping[str, Tensors], weights: Mapping[str, float], state: SharingState

@@ -17,6 +17,7 @@ from rolecall.runtime.hosting.elements import list_attributes
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.hosting.run_cache import ClosedRole
+from rolecall.runtime.hosting.unsaved import warn_of_unsaved
 
 OPEN_NODES: Final = 4_096
 """How many of the nodes that were dormant stay open when they are idle."""
@@ -109,6 +110,8 @@ def _is_as_built(instance: RoleInstance, name: str, value: Any) -> bool:
 
 
 def _release_elements(instance: RoleInstance) -> ClosedRole:
+    if instance.node.cache.takes_snapshots:
+        warn_of_unsaved(instance.role, instance.marks)
     held = vars(instance.role)
     for name in instance.rebuildable:
         if _is_as_built(instance, name, held.get(name)):

@@ -54,6 +54,7 @@ from rolecall.runtime.hosting.snapshot import RoleSnapshot as RoleSnapshot
 from rolecall.runtime.hosting.snapshot import load_snapshot as load_snapshot
 from rolecall.runtime.hosting.snapshot import save_snapshot as save_snapshot
 from rolecall.runtime.hosting.snapshot import snapshot_type as snapshot_type
+from rolecall.runtime.hosting.unsaved import mark_unsaved, warn_of_unsaved
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import contained
@@ -154,6 +155,7 @@ class RoleInstance(ElementOwner):
         "hosting",
         "is_reopened",
         "late_",
+        "marks",
         "relations",
         "started",
         "was_saved",
@@ -181,6 +183,7 @@ class RoleInstance(ElementOwner):
         closed = node.cache.closed.pop(hosting.id, None)
         self.is_reopened, self.kept = closed is not None, ()
         self.role = self._construct() if closed is None else self._reopen(closed)
+        self.marks = mark_unsaved(self.role)
         self.relations = Relations(self)
 
     @property
@@ -343,7 +346,7 @@ class RoleInstance(ElementOwner):
         restoration, self._restoration = self._restoration, None
         if restoration is not None:
             await restoration.finish()
-        self._restored = record_restored(self)
+        self._restored, self.marks = record_restored(self), mark_unsaved(self.role)
 
     def check_fast_forward(self, routine: str) -> None:
         """Warn if the main routine or a start call, now at its first safe point, has advanced restored elements."""
@@ -612,6 +615,7 @@ class RoleInstance(ElementOwner):
 
     def snapshot_with(self, contents: ElementContents | None) -> RoleSnapshot[Any, Any]:
         """Return a snapshot with element contents that have been captured already."""
+        warn_of_unsaved(self.role, self.marks)
         kept = {name: getattr(self.role, name) for name in list_kept(type(self.role)) if name in vars(self.role)}
         state, extra, kept = copy.deepcopy((self.state_value(), self.role.snapshot(), kept))
         return RoleSnapshot(state=state, extra=extra, draws=dict(self.draws), elements=contents, attributes=kept)

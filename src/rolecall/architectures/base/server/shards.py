@@ -18,7 +18,6 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import extend_role
-from rolecall.architectures.base.encoding import join_tensors
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.trees import derive_deadline
 from rolecall.architectures.base.server.gradients import GradientMean, GradientServer, make_gradient
@@ -28,6 +27,7 @@ from rolecall.architectures.base.training.local import copy_states, restore_stat
 from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors
+from rolecall.learn.codecs.vectors import join_tensors
 from rolecall.learn.model import NO_TENSORS, follows_lr, scale_step
 
 
