@@ -73,6 +73,8 @@ class RoleStates:
         """Summarize the state and the weights of each role."""
         found = {role: await state.summarize() for role, state in self.declared(with_failed).items()}
         for instance in list_roles(self._node):
+            if not with_failed:
+                instance.warn_of_waiting(is_final=True)
             if instance.declared.elements and (hashes := await instance.elements.hash_changed_weights()):
                 state = found.get(instance.id) or RoleState(False, StateSummary.of(None), [], has_state=False)
                 found[instance.id] = msgspec.structs.replace(state, digests=[*state.digests, *hashes])
@@ -106,6 +108,7 @@ class RoleStates:
             if is_arriving or (is_new and instance.hosting.snapshot is None):
                 continue
             snapshot = instance.snapshot()
+            instance.warn_of_waiting(is_final=False)
             has_state = snapshot.state is not None or snapshot.extra is not None
             if has_state or snapshot.draws or snapshot.elements or snapshot.attributes:
                 instance.was_saved = True

@@ -75,6 +75,10 @@ class EventHandlers:
         events = {str(number): events for number, handler in enumerate(self._handlers) if (events := handler.queued())}
         return events | {name_changes(attribute): self._take_changes(attribute) for attribute in self._changes}
 
+    def list_busy(self) -> list[str]:
+        """Return the names of the handlers of topics that have not finished all their events."""
+        return [each.mailbox.name for each in self._handlers if each.mailbox.waiting or each.mailbox.running]
+
     def _take_changes(self, attribute: str) -> list[Change]:
         """Return the members that the handlers know as present, followed by the changes that wait for them."""
         waiting = [(call.args[1], call.args[0]) for call in self._changes[attribute].take_back()]
@@ -124,7 +128,7 @@ class _TopicHandler:
         self._sink = HandlerSink(mailbox, mark.overflow)
         self._topic: Topic[Any] = Topic(mark.item_type)
         self._topic.name = mark.what
-        self._mailbox = mailbox
+        self.mailbox = mailbox
         self._sources: dict[RoleId, bool] = {}  # whether there is a subscription
 
     def bring(self, events: Iterable[tuple[RoleId, Any]]) -> None:
@@ -134,7 +138,7 @@ class _TopicHandler:
 
     def queued(self) -> list[tuple[RoleId, Any]]:
         """Remove and return the events that wait, with their sources."""
-        left = self._mailbox.take_back()
+        left = self.mailbox.take_back()
         for event in left:
             event.finish(None)  # lets go an emitter that waits for room
         return [(event.args[0], event.args[1]) for event in left]
@@ -276,6 +280,10 @@ class Relations:
     def queued_events(self) -> dict[str, list[tuple[RoleId, Any]]]:
         """Remove and return the events that wait for the handlers of a role that has moved."""
         return self._handlers.queued() if self._handlers is not None else {}
+
+    def list_busy_handlers(self) -> list[str]:
+        """Return the names of the handlers of topics that have not finished all their events."""
+        return self._handlers.list_busy() if self._handlers is not None else []
 
     def refresh(self) -> None:
         """Resolve all relationships again, after roles came or went."""

@@ -54,7 +54,7 @@ from rolecall.runtime.hosting.snapshot import RoleSnapshot as RoleSnapshot
 from rolecall.runtime.hosting.snapshot import load_snapshot as load_snapshot
 from rolecall.runtime.hosting.snapshot import save_snapshot as save_snapshot
 from rolecall.runtime.hosting.snapshot import snapshot_type as snapshot_type
-from rolecall.runtime.hosting.unsaved import mark_unsaved, warn_of_unsaved
+from rolecall.runtime.hosting.unsaved import mark_unsaved, warn_of_unsaved, warn_of_waiting
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import contained
@@ -601,6 +601,11 @@ class RoleInstance(ElementOwner):
                 text = f"the element {name!r} cannot be saved, and would be reset by a resume or a restart: {problem}"
                 self.node.log("error", self.id, text)
         return self.snapshot_with(contents)
+
+    def warn_of_waiting(self, *, is_final: bool) -> None:
+        """Warn of messages and events that a checkpoint, or the final state, will not include."""
+        inboxes = (name for name, inbox in self._inboxes.items() if len(inbox))
+        warn_of_waiting(self.role, (*inboxes, *self.relations.list_busy_handlers()), is_final=is_final)
 
     async def roll_back(self, snapshot: RoleSnapshot[Any, Any]) -> None:
         """Return a role that has been started, and is idle, to a snapshot."""

@@ -1,9 +1,9 @@
-"""The warning that a user's role keeps state in a plain attribute, which a snapshot does not hold."""
+"""Warnings about what a snapshot of a user's role does not hold: plain attributes, and messages that wait."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from types import CodeType
 
@@ -26,6 +26,22 @@ def warn_of_unsaved(role: Role, before: Marks | None) -> None:
         problem = f"{_list_unsaved(type(role))[name]} changes its attribute {name!r} after setup()"
         cure = "If later steps depend on it, keep it in rc.State, or override snapshot() and restore()"
         warn_once(f"{problem}, and a resume, a restart or a move resets it. {cure}.")
+
+
+def warn_of_waiting(role: Role, names: Iterable[str], *, is_final: bool) -> None:
+    """Warn of the inboxes and event handlers in `names` that a user has declared, for which something waits."""
+    for name in names:
+        owner = next((base for base in type(role).__mro__ if name in vars(base)), Role)  # an ended role has none
+        is_inbox, where = name in declarations(type(role)).inboxes, f"{owner.__name__}.{name}"
+        if is_packaged(owner) or (is_final and is_inbox):
+            continue
+        if is_final:
+            cure = "Call a service instead, or let a main routine wait until they are handled"
+            warn_once(f"{where} has events waiting when the run ends, which are dropped. {cure}.")
+        else:
+            cure = "Move them into rc.State before the safe point, or call a service instead"
+            problem = f"{where} has {'messages' if is_inbox else 'events'} waiting at a checkpoint"
+            warn_once(f"{problem}, and a resume or a restart loses them. {cure}.")
 
 
 @lru_cache(maxsize=256)

@@ -27,6 +27,7 @@ from rolecall.core.errors import DeadlineExceeded, LifecycleError, NotAChannel, 
 from rolecall.core.ids import RoleId
 from rolecall.core.topics import Topic
 from rolecall.runtime.messaging.directory import LocalRole
+from rolecall.runtime.messaging.gradients import warn_of_gradients
 from rolecall.runtime.messaging.invocation import (
     CallTarget,
     Invocation,
@@ -80,6 +81,8 @@ def request(
     elif shared is not None:
         invocation.segments = shared[0].get(shared[1], ())
     invocation.bytes = _bytes_of(args, kwargs)
+    if invocation.bytes and target.role != host.id:
+        warn_of_gradients((*args, *kwargs.values()), "An argument", target.name)
     target.submit(invocation)
     if node.tracer is not None:
         node.tracer.count_passed(host.id, target.role, invocation.bytes)

@@ -29,6 +29,7 @@ from rolecall.core.errors import (
 from rolecall.core.ids import RoleId
 from rolecall.core.signatures import Signature
 from rolecall.runtime.messaging.failures import failure_of, is_foreign_cancellation, portable
+from rolecall.runtime.messaging.gradients import warn_of_gradients
 from rolecall.runtime.messaging.invocation import (
     ASSIGNED,
     BLOCKED,
@@ -391,6 +392,8 @@ class MailboxWorker:
             result = None
             if invocation.items is None:
                 result = await mailbox.handler(*invocation.args, **invocation.kwargs)
+                if invocation.future is not None and invocation.caller != mailbox.role:
+                    warn_of_gradients(result, "A result", mailbox.name)
             else:
                 await self._write_items(invocation)
             if mailbox.node.tracer is not None and invocation.future is not None:
@@ -427,6 +430,7 @@ class MailboxWorker:
         mailbox, items, checker = self.mailbox, invocation.items, self.mailbox.node.checker
         async with contextlib.aclosing(mailbox.handler(*invocation.args, **invocation.kwargs)) as written:
             async for item in written:
+                warn_of_gradients(item, "An item", mailbox.name)
                 if checker is not None:
                     item = checker.handed_over(item, mailbox.signature.item, mailbox.label, "item", mailbox.role)
                 if mailbox.node.tracer is not None:

@@ -16,6 +16,7 @@ from rolecall.core.endpoints import EventOverflow, InboxEnd, Subscription, Topic
 from rolecall.core.ids import RoleId
 from rolecall.core.signatures import accepted_classes, fits
 from rolecall.core.topics import Conditions, Topic, check_queue, compile_conditions
+from rolecall.runtime.messaging.gradients import warn_of_gradients
 from rolecall.runtime.messaging.invocation import BLOCKED, Invocation, RoleServices
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import BoundedQueue, QueueAdmission, admitted
@@ -198,6 +199,7 @@ class LocalTopic(TopicEnd[T], Generic[T]):
         if not fits(item, self._accepted):
             where = f"{self._instance.id}.{self.name}: event"
             raise errors.WrongType(where, type_name(self._topic.type), type_name(type(item)))
+        warn_of_gradients(item, "An event", self.name)
         checker = self._instance.node.checker
         if checker is not None:
             item = checker.handed_over(
@@ -391,6 +393,7 @@ class LocalInbox(InboxEnd[T], Generic[T]):
         channel, declared = f"{self._instance.id}.{self.name}", self.declaration.type
         if not fits(item, self._accepted):
             raise errors.WrongType(f"{channel}: message", type_name(declared), type_name(type(item)))
+        warn_of_gradients(item, "A message", self.name)
         if (checker := self._instance.node.checker) is not None:
             item = checker.handed_over(item, declared, channel, "message", caller)
         size = size_bytes(item)

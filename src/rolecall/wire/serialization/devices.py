@@ -33,18 +33,21 @@ def restoring_devices() -> Iterator[None]:
         _restoring.devices = before
 
 
-def restore_device(value: Any, saved: str) -> Any:
-    """Return a tensor or module on the device that it was saved from or, without that, on this node's default."""
+def restore_device(value: Any, saved: str, *, is_trainable: bool = False) -> Any:
+    """Return a tensor or module on the device that it was saved from or, without that, on this node's default.
+
+    A tensor that `is_trainable` requires gradients again. Outside `restoring_devices`, the value stays as it is.
+    """
     chosen = _restoring.devices
     if chosen is None:
         return value
     if saved not in chosen:
         chosen[saved] = _choose_device(saved)
     try:
-        return value.to(chosen[saved])
+        value = value.to(chosen[saved])
     except TypeError as error:  # such as float64 on MPS
         logger.warning("a tensor of a snapshot stays on the CPU: %s", error)
-        return value
+    return value.requires_grad_(value.is_floating_point() or value.is_complex()) if is_trainable else value
 
 
 def _choose_device(saved: str) -> Any:

@@ -11,6 +11,7 @@ import math
 import sys
 import threading
 import typing
+from collections import Counter, OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
@@ -134,7 +135,8 @@ def widened(bits: npt.NDArray[Any]) -> npt.NDArray[np.float32]:
 Segment: typing.TypeAlias = bytes | memoryview
 _T = typing.TypeVar("_T")
 
-_TENSORS, _ARRAY, _TORCH, _ON_DEVICE = 1, 2, 3, 4  # codes of extensions; MessagePack itself has those below zero
+# The codes of extensions; MessagePack itself has those below zero.
+_TENSORS, _ARRAY, _TORCH, _ON_DEVICE, _TRAINABLE = 1, 2, 3, 4, 5
 _COPIED_BYTES = 256 << 10  # as large as a payload can be that shares its chunk with others
 _SPARED_BYTES = 256  # not worth an object of its own
 _NUMPY = (np.ndarray, np.generic)
@@ -247,8 +249,8 @@ def _packed_array(value: Any) -> Ext:
     dtype, shape, raw = _once(_array_parts, value)
     code = _TORCH if outgoing.keeps_torch and is_torch(value) else _ARRAY
     fields = _leave(dtype, raw), dtype, shape
-    if code == _TORCH and not value.is_cpu:
-        return Ext(_ON_DEVICE, _pack_header(_DeviceHeader(*fields, str(value.device))))
+    if code == _TORCH and ((is_trainable := value.requires_grad and value.is_leaf) or not value.is_cpu):
+        return Ext(_TRAINABLE if is_trainable else _ON_DEVICE, _pack_header(_DeviceHeader(*fields, str(value.device))))
     return Ext(code, _pack_header(_ArrayHeader(*fields)))
 
 
@@ -289,10 +291,12 @@ def ext_hook(code: int, data: memoryview) -> Any:
         if code in (_ARRAY, _TORCH):
             array = _unpacked_array(_array_header.decode(data))
             return _as_torch(array) if code == _TORCH and "torch" in sys.modules else array
-        if code == _ON_DEVICE:
+        if code in (_ON_DEVICE, _TRAINABLE):
             placed = _device_header.decode(data)
             array = _unpacked_array(placed)
-            return restore_device(_as_torch(array), placed.device) if "torch" in sys.modules else array
+            if "torch" not in sys.modules:
+                return array
+            return restore_device(_as_torch(array), placed.device, is_trainable=code == _TRAINABLE)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Malformed(f"The header of an array is damaged: {error}.") from None
     raise Malformed(f"MessagePack extension {code} is not known here.")
@@ -390,8 +394,16 @@ def dec_hook(hint: Any, found: Any) -> Any:
         return _as_scalar(target, found)
     if isinstance(found, target):
         return found
-    if isinstance(found, np.ndarray) and target is getattr(sys.modules.get("torch"), "Tensor", None):
-        return _as_torch(found)
+    if (torch := sys.modules.get("torch")) is not None:
+        if target is torch.Tensor and isinstance(found, np.ndarray):
+            return _as_torch(found)
+        if target is torch.nn.Parameter and is_torch(found):  # in a state; in a message it would be a new parameter
+            return target(found, found.requires_grad)
+        if target is torch.Size and isinstance(found, list):
+            return target(msgspec.convert(found, list[int]))
+    if target in (OrderedDict, Counter) and isinstance(found, dict):
+        keys, values, *_ = (*(typing.get_args(hint) or (Any,)), int if target is Counter else Any)
+        return target(msgspec.convert(found, dict[keys, values], dec_hook=dec_hook))  # type: ignore[valid-type]
     if any(issubclass(target, plain) and isinstance(found, plain) for plain in _UNWRAP):
         return typing.cast(Any, target)(found)
     raise _mismatch(hint, type_name(type(found)))
