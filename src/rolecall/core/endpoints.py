@@ -229,7 +229,10 @@ class Replies(Mapping[RoleId, T_co]):
 
 
 class GroupCall(Awaitable[Replies[T_co]], Generic[T_co]):
-    """A call of every member of a group: await it for `Replies`, or take answers as they come."""
+    """A call of every member of a group: await it for `Replies`, or take answers as they come.
+
+    Each use calls the members again.
+    """
 
     @abstractmethod
     def __await__(self) -> Generator[Any, Any, Replies[T_co]]: ...

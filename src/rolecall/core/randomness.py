@@ -28,6 +28,7 @@ import anyio
 
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.python_internals import mark_random_state
+from rolecall.core.scalars import python_number
 
 if TYPE_CHECKING:
     import numpy as np
@@ -196,7 +197,8 @@ class PrivateRandom:
         """Return the draws for one of several purposes of a seed."""
         import numpy as np  # not needed to write a role
 
-        return cls(int(np.random.SeedSequence([seed % 2**64, purpose]).generate_state(1, np.uint64)[0]), of)
+        entropy = [python_number(seed) % 2**64, purpose]
+        return cls(int(np.random.SeedSequence(entropy).generate_state(1, np.uint64)[0]), of)
 
     @contextmanager
     def drawing(self, timeout_s: float = math.inf, *, once: bool = False) -> Iterator[None]:
@@ -659,8 +661,8 @@ class ShortSeed(int):
     full: int
 
     def __new__(cls, seed: int) -> Self:
-        short = super().__new__(cls, seed % 2**32)
-        short.full = getattr(seed, "full", seed)
+        short = super().__new__(cls, python_number(seed) % 2**32)
+        short.full = getattr(seed, "full", python_number(seed))
         return short
 
     def __mod__(self, modulus: int) -> int:

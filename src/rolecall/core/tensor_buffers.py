@@ -133,6 +133,8 @@ class Layout:
 
     def _choice(self, parts: tuple[Part, ...]) -> tuple[Layout, list[list[slice]]]:
         if parts not in self._chosen:
+            if unknown := [part for part in parts if part not in _PARTS]:
+                raise CallerError(f"Tensors: {unknown[0]!r} is no part. Give any of {', '.join(map(repr, _PARTS))}.")
             spec = tuple(entry for entry in self.spec if entry.part in parts)
             runs: list[list[slice]] = [[] for _ in self.sizes]
             for entry in spec:
@@ -241,6 +243,8 @@ def _bfloat16_bits(values: npt.NDArray[np.float32]) -> Array:
 
 def checked_weights(weights: Iterable[float] | None, count: int) -> list[float]:
     """Return one weight for each of `count` tensors; raise `CallerError` for weights that give no mean."""
+    if isinstance(weights, Mapping):
+        raise CallerError("Tensors.mean: the weights are a mapping. Give its .values(), in the order of the tensors.")
     values = [1.0] * count if weights is None else [float(weight) for weight in weights]
     if len(values) != count:
         raise CallerError(f"Tensors.mean: {count} tensors but {len(values)} weights. Give one weight for each.")
@@ -319,7 +323,9 @@ def reduced(dtype: str, arrays: Sequence[Array], function: Callable[[Array], Arr
     result = np.empty_like(arrays[0])
     for part in chunks(slice(0, result.size)):
         rows = np.stack([widen(dtype, array[part]).astype(np.float64) for array in arrays])
-        result[part] = narrow(dtype, function(rows))
+        if (found := function(rows)).size != rows.shape[1]:
+            raise CallerError("Tensors.reduce: the function must return one number for each column. Give it axis=0.")
+        result[part] = narrow(dtype, found)
     return result
 
 

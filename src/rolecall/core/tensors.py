@@ -22,6 +22,7 @@ import numpy.typing as npt
 from rolecall.core.errors import CallerError, WrongType, nearest
 from rolecall.core.file_formats import warn_of_other_format
 from rolecall.core.imports import require_package
+from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import (
     DTYPES,
     Array,
@@ -93,8 +94,8 @@ class Tensors(Mapping[str, Array]):
 
     `Tensors({"w": array, ...})` copies numpy arrays or torch tensors, from any device. `t["w"]` is a read-only numpy
     view, and `t.torch()` returns writable torch tensors. `+ - * /` work with a number, or with `Tensors` of equal
-    names, dtypes and shapes, and keep the dtypes: integers and booleans are rounded to the nearest value. `t["w"]`
-    shows bfloat16 as raw `uint16` bits, but arithmetic uses its values.
+    names, dtypes and shapes, and keep the dtypes: each operation rounds integers and booleans, and may overflow them,
+    so average with `mean`. `t["w"]` shows bfloat16 as raw `uint16` bits, but arithmetic uses its values.
 
     `parts` sets each tensor's `Part`, by default `trained`. Only trained tensors count in `norm` and `distance`, and
     `mean` does not average frozen tensors and counters.
@@ -117,6 +118,9 @@ class Tensors(Mapping[str, Array]):
     def __init__(self, arrays: Mapping[str, Any], parts: Mapping[str, Part] | None = None) -> None:
         sources = {_name(name): to_array(name, value) for name, value in arrays.items()}
         given = parts or {}
+        if isinstance(arrays, Tensors):  # whose views show neither bfloat16 nor the parts
+            sources = {entry.name: (entry.dtype, arrays[entry.name]) for entry in arrays.spec}
+            given = {entry.name: entry.part for entry in arrays.spec} | dict(given)
         if unknown := next((name for name in given if name not in sources), None):
             raise CallerError(f"Tensors: parts names {unknown!r}, which is not a tensor.{nearest(unknown, sources)}")
         spec = (TensorSpec(n, dtype, a.shape, given.get(n, "trained")) for n, (dtype, a) in sources.items())
@@ -225,8 +229,9 @@ class Tensors(Mapping[str, Array]):
         items = list(tensors)
         if not items:
             raise CallerError(f"{where}: there is nothing to {purpose}. Give at least one Tensors.")
+        first = _require_tensors(items[0], where)
         for item in items[1:]:
-            items[0]._require_equal_spec(item, where)
+            first._require_equal_spec(_require_tensors(item, where), where)
         return items
 
     # ------------------------------------------------------------------------------------------ reading
@@ -296,7 +301,7 @@ class Tensors(Mapping[str, Array]):
         """
         if not len(other):
             return self
-        if other._layout.signature == self._layout.signature:
+        if _require_tensors(other, "Tensors.replace")._layout.signature == self._layout.signature:
             return self._of(self._layout, other._host, other._resident)
         mine = {entry.name: entry for entry in self.spec}
         for entry in other.spec:
@@ -523,6 +528,12 @@ def _name(name: object) -> str:
     return name
 
 
+def _require_tensors(value: object, where: str) -> Tensors:
+    if not isinstance(value, Tensors):
+        raise WrongType(where, "rc.Tensors", type(value).__name__)
+    return value
+
+
 def _over(dtype: str, raw: Buffer, size: int) -> Array:
     view = memoryview(raw)
     expected = size * DTYPES[dtype].itemsize
@@ -535,7 +546,7 @@ def _number(value: object) -> int | float | None:
     """Return `value` as a Python number, which unlike a numpy one never changes the dtype of an array."""
     if isinstance(value, np.ndarray | np.generic):  # np.float64 is a float too
         return cast("int | float", value.item()) if value.ndim == 0 and value.dtype.kind in "iufb" else None
-    return value if isinstance(value, int | float) else None
+    return found if isinstance(found := python_number(value), int | float) else None
 
 
 def require_torch(needed_for: str) -> Any:

@@ -27,6 +27,7 @@ from rolecall.core.context import HERE, Batchable, Computation, stop_if_cancelle
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import ShortSeed
+from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, join_lazily, order_like
 from rolecall.learn.data.dataset import ArrayDataset, Dataset
@@ -164,7 +165,8 @@ class TrainingContext(_TrainingSettings):
         cls, data: Dataset, batch_size: int | None, device: torch.device, round: int, epochs: int, lr: float, seed: int
     ) -> TrainingContext:
         """Return the context on this node."""
-        return cls(round, epochs, resolve_batch_size(data, batch_size), lr, seed % 2**32, device, HERE.get() or "")
+        size, short = resolve_batch_size(data, batch_size), python_number(seed) % 2**32
+        return cls(round, epochs, size, lr, short, device, HERE.get() or "")
 
 
 class Score(msgspec.Struct, frozen=True, omit_defaults=True):

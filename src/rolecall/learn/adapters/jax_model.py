@@ -13,6 +13,7 @@ from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.imports import require_package
 from rolecall.core.randomness import ELEMENT_SEED
+from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array, Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.adapters.base import (
@@ -59,7 +60,7 @@ class JaxModel(GradientAdapter):
 
     def _initialize(self, params: Any, seed: int) -> None:
         jax, _ = _import_jax()
-        tree = params(jax.random.key(seed % 2**31)) if self._make is not None else params
+        tree = params(jax.random.key(python_number(seed) % 2**31)) if self._make is not None else params
         try:
             tree = jax.tree.map(jax.numpy.asarray, tree)
         except TypeError as error:

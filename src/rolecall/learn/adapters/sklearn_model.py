@@ -15,6 +15,7 @@ from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.core.imports import require_package
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import ELEMENT_SEED, seed_for, taking_turns
+from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.adapters.base import FIXED_LR, ModelAdapter, make_score, read_arrays
@@ -85,7 +86,7 @@ class SklearnModel(ModelAdapter):
         """Return an estimator that has weights, which scikit-learn creates only when it fits."""
         made, settings = copy.deepcopy(self._estimator), self._estimator.get_params()
         if settings.get("random_state", 0) is None:
-            made.set_params(random_state=seed % 2**32)
+            made.set_params(random_state=python_number(seed) % 2**32)
         if self._is_mlp:  # a step that leaves the initial weights as they are
             made.set_params(solver="adam", learning_rate_init=1e-300)
         y = np.tile([1.0, 2.0] if self._classes is None else self._classes, 5)

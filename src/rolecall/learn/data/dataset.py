@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from rolecall.core.errors import CallerError
+from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array
 
 __all__ = ("ArrayDataset", "Dataset", "as_float")
@@ -195,7 +196,7 @@ def batches_of_epoch(
     `drop_last` leaves a smaller one out, unless it is the only one; of batches in `parts`, only a smaller part.
     `window` says how many in a row are shuffled among themselves, where not all are.
     """
-    high, low = divmod(seed % 2**64, 2**32)
+    high, low = divmod(python_number(seed) % 2**64, 2**32)
     words = [low, high, epoch] if high else [low, epoch]  # as numpy splits [seed, epoch], which takes it longer
     rng = np.random.Generator(np.random.PCG64(np.array(words, np.uint32) if epoch < 2**32 else words))
     if window == 1:

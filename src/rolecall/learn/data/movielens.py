@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from rolecall.core.errors import ConfigError, DataError
+from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.access import data_path, quote
 from rolecall.learn.data.dataset import ArrayDataset
@@ -50,7 +51,7 @@ def read_movielens(
     order = np.lexsort((movies, users))  # so that the order of the rows does not decide the split
     users, movies, ratings = users[order], movies[order], ratings[order]
     counts = np.bincount(users)
-    shuffled = np.lexsort((np.random.default_rng(seed % 2**64).random(len(users)), users))
+    shuffled = np.lexsort((np.random.default_rng(python_number(seed) % 2**64).random(len(users)), users))
     rank = np.empty(len(users), np.int64)
     rank[shuffled] = np.arange(len(users)) - np.repeat(np.cumsum(counts) - counts, counts)
     is_test = rank < np.floor(counts * test_fraction + 1e-9)[users]

@@ -12,6 +12,7 @@ import numpy.typing as npt
 from rolecall.core.call_text import split_call
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import PrivateRandom
+from rolecall.core.scalars import python_number
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, as_float, as_numbers, class_labels, to_numpy
 
 __all__ = ("Partition", "partition")
@@ -55,7 +56,7 @@ def unsorted_parts(
     where = f"partition {scheme!r}"
     name, arguments = _parsed(where, scheme)
     _require_enough(where, len(labels), parts)  # type: ignore[arg-type]  # an array, or a column that is read if need be
-    rng = np.random.default_rng([seed % 2**64, parts])
+    rng = np.random.default_rng([python_number(seed) % 2**64, parts])
     if (column := _find_label_column(arguments)) is not None:
         labels, arguments = _read_label_column(where, name, column, labels, users), arguments[:-1]
     elif is_regression and name in _BY_LABEL:
@@ -86,7 +87,7 @@ def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: 
     where = f"partition {getattr(function, '__qualname__', type(function).__name__)!r}"
     _require_enough(where, len(data), parts)
     with PrivateRandom.of_purpose(seed, parts).drawing(once=True):  # every process must find the same parts
-        given = list(function(data, parts, np.random.default_rng([seed % 2**64, parts])))
+        given = list(function(data, parts, np.random.default_rng([python_number(seed) % 2**64, parts])))
     if len(given) != parts:
         raise ConfigError(where, f"it returned {len(given)} parts for {parts} clients", hint="Return one for each")
     found = [to_numpy(part) for part in given]
@@ -110,7 +111,7 @@ def feature_noise(data: Dataset, scheme: Partition, index: int, of: int, seed: i
     x = as_float(as_numbers(data.x, f"dataset {data.name!r}: samples"))
     x = x if x.dtype.kind == "f" else x.astype(np.float32)
     sigma = _positive(where, _parsed(where, scheme)[1][0], "sigma") * (index + 1) / of
-    drawn = np.random.default_rng([seed % 2**64, of, index]).normal(0, sigma, x.shape)
+    drawn = np.random.default_rng([python_number(seed) % 2**64, of, index]).normal(0, sigma, x.shape)
     noisy = ArrayDataset(x + drawn.astype(x.dtype), data.y, data.classes, users=data.users, name=data.name)
     noisy.legend = data.legend
     return noisy

@@ -11,6 +11,7 @@ import numpy.typing as npt
 
 from rolecall.core.elements import copies_only
 from rolecall.core.errors import CallerError, ConfigError, nearest
+from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.access import reveal
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, batches_of_epoch, class_labels, to_numpy
@@ -64,7 +65,7 @@ def sample(data: AnyDataset, count: int, *, replace: bool = False, seed: int = 0
     if count < 0 or (count > len(data) and not replace) or (count and not len(data)):
         hint = "" if replace else " Draw fewer, or with replace=True."
         raise CallerError(f"sample: {count} of {len(data)} samples.{hint}")
-    return _at(data, np.random.default_rng(seed % 2**64).choice(len(data), count, replace=replace))
+    return _at(data, np.random.default_rng(python_number(seed) % 2**64).choice(len(data), count, replace=replace))
 
 
 @overload
@@ -85,7 +86,7 @@ def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset:
         raise CallerError(f"hold_out: the share is {share}. It must be between 0 and 1.")
     most = len(data) - 1
     count = max(min(1, most), min(most, round(share * len(data))))
-    order = np.random.default_rng(seed % 2**64).permutation(len(data))
+    order = np.random.default_rng(python_number(seed) % 2**64).permutation(len(data))
     kept: ArrayDataset = part_of(data, np.sort(order[count:]))
     kept.held_out = part_of(data, np.sort(order[:count]))
     return kept
@@ -112,7 +113,7 @@ def batches(
         raise ConfigError("batches", f"there is no order {order!r}", hint=hint)
     if size < 1 or not len(data) or (drop_last and len(data) < size):
         raise CallerError(f"batches: {len(data)} samples give no batch of {size}.")
-    return _batches(data, size, order, epochs, drop_last, getattr(seed, "full", seed))  # see `ShortSeed`
+    return _batches(data, size, order, epochs, drop_last, getattr(seed, "full", python_number(seed)))  # see `ShortSeed`
 
 
 def label_histogram(data: AnyDataset, classes: int | None = None) -> npt.NDArray[np.int64]:
@@ -149,7 +150,7 @@ def _epoch(samples: int, size: int, order: Order, seed: int, epoch: int) -> list
     cuts = range(size, samples, size)
     if order == "sequential":
         return np.split(np.arange(samples), cuts)
-    drawn = np.random.default_rng([seed % 2**64, epoch]).integers(0, samples, samples)
+    drawn = np.random.default_rng([python_number(seed) % 2**64, epoch]).integers(0, samples, samples)
     return np.split(drawn, cuts)
 
 

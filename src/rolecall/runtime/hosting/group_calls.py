@@ -63,14 +63,14 @@ class LateAnswers:
 
 
 class LocalGroupCall(GroupCall[T], Generic[T]):
-    """One use of `group.call(...)` or `group.call_each(...)`."""
+    """One use of `group.call(...)` or `group.call_each(...)`; a further use is made by a new object."""
 
     def __init__(
         self, host: LocalRole, attribute: str, role_class: type, calls: Mapping[RoleId, Bound[Any, T]], within: Within,
         late: LateAnswers,
     ) -> None:  # fmt: skip
         self._host, self._calls, self._within, self._late = host, calls, within, late
-        self._declared = declarations(role_class)
+        self._declared, self._is_used = declarations(role_class), False
         self._pending: dict[Invocation, RoleId] = {}
         self._arrived: deque[Invocation] = deque()
         self._news: asyncio.Future[None] | None = None
@@ -82,15 +82,29 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         self._channel = f"{attribute}.{'/'.join(self._names) or '?'}"
 
     def __await__(self) -> Generator[Any, Any, Replies[T]]:
-        return self._gather().__await__()
+        return self._claim()._gather().__await__()
 
-    async def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
+    def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
+        return self._claim()._yield_answers()
+
+    async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
+        return await self._claim()._fold(function)
+
+    def _claim(self) -> LocalGroupCall[T]:
+        """Return the object for the next use, which must not see the answers and the deadline of an earlier one."""
+        if self._is_used:
+            role_class = self._declared.role_class
+            return LocalGroupCall(self._host, self._attribute, role_class, self._calls, self._within, self._late)
+        self._is_used = True
+        return self
+
+    async def _yield_answers(self) -> AsyncIterator[tuple[RoleId, T]]:
         async with aclosing(self._outcomes()) as outcomes:
             async for role in outcomes:
                 if role in self.answers:
                     yield role, self.answers[role]
 
-    async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
+    async def _fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
         folded: dict[RoleId, V] = {}
         waiting = deque(self._calls)
 
