@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator
+from functools import cached_property
 
 import anyio
 import msgspec
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -163,3 +165,36 @@ class Asker(rc.Role):
 def test_the_types_of_state_dicts_counters_and_shapes_arrive_as_declared():
     history = run(rc.RoleSpec(Asker), rc.RoleSpec(Holder))
     assert [history.last(name) for name in ("total", "common", "size")] == [2, 3, 10]
+
+
+class Tree(dict):
+    """Has every attribute, as some classes for configurations do."""
+
+    def __getattribute__(self, name):
+        return super().__getattribute__(name) if name == "__class__" else Tree()
+
+
+class Changing(rc.Role):
+    change: str = rc.option("", "the attribute that changes")
+    state = rc.State(Count)
+    config = Tree()
+
+    async def setup(self) -> None:
+        self.tree, self.words = Tree(a=1), np.array(["a long enough text to be on the heap"], object)
+        self.total, self.net, self.sparse = torch.zeros(1), nn.Linear(1, 1), torch.ones(2).to_sparse()
+
+    @cached_property
+    def constant(self):
+        return [1]
+
+    async def main(self) -> None:
+        self.state.round += self.constant[0] + len(self.words) + len(self.sparse) + len(self.config) + len(self.tree)
+        with torch.no_grad():
+            {"": torch.zeros(1), "total": self.total, "net": self.net.weight}[self.change].add_(1)
+
+
+@pytest.mark.parametrize("change", ["", "total", "net"])
+def test_changes_in_place_are_reported_and_unusual_attributes_are_not(change, tmp_path, caplog):
+    run(rc.RoleSpec(Changing, {"change": change}), checkpoints=tmp_path)
+    found = [message.split()[4] for message in caplog.messages if "changes its attribute" in message]
+    assert found == [repr(change)] * bool(change)

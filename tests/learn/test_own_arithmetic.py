@@ -34,8 +34,8 @@ def test_a_number_of_torch_is_a_factor():
         (lambda: ONES.only("trainable"), "'trained'"),
         (lambda: ONES.only(("trained", "statistics")), "no part"),
         (lambda: rc.Tensors.mean([ONES, 3 * ONES], {0: 3, 1: 1}), r"\.values\(\)"),
-        (lambda: rc.Tensors.mean([dict(ONES), dict(ONES)]), "expected rc.Tensors"),
-        (lambda: ONES.replace({"w": np.zeros(3, np.float32)}), "expected rc.Tensors"),
+        (lambda: rc.Tensors.mean([dict(ONES), dict(ONES)]), "expected Tensors"),
+        (lambda: ONES.replace({"w": np.zeros(3, np.float32)}), "expected Tensors"),
     ],
 )
 def test_a_near_miss_is_refused(call, text):
@@ -53,7 +53,7 @@ def test_a_seed_may_be_a_number_of_numpy(kind):
     def compute(seed):
         trained = model.fit(params, data, batch_size=8, seed=seed).params
         gradient = model.gradient(params, data, batch_size=8, seed=seed).values
-        return trained.digest(), gradient.digest(), partition(data, "iid", 2, seed=seed)[0].y.tolist()
+        return trained.digest(), gradient.digest(), partition("iid", data.y, 2, seed=seed)[0].tolist()
 
     assert compute(kind(7)) == compute(7) != compute(8)
 

@@ -31,11 +31,13 @@ import math
 import os
 import random
 import re
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
+from numbers import Real
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, SupportsFloat
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rolecall.app.edge_lists import MemberNames, parse_edges, parse_pairs
 from rolecall.core.call_text import split_call
@@ -44,6 +46,7 @@ from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.file_formats import read_at_most
 from rolecall.core.ids import natural_key
 from rolecall.core.notices import warn_once
+from rolecall.core.scalars import python_number
 
 if TYPE_CHECKING:
     import networkx
@@ -108,31 +111,29 @@ def parse_changing(topology: str) -> tuple[str, Any] | None:
 
 def list_pairs(graph: Any) -> list[tuple[Any, Any]]:
     """Return the edges of a networkx graph, a mapping of members to their neighbours, or an iterable of pairs."""
+    weights: list[Any] = []
+    if isinstance(graph, getattr(sys.modules.get("networkx"), "Graph", ())):
+        weights = [weight for _, _, weight in graph.edges(data="weight")]
+        if not all(graph.has_edge(other, one) for one, other in graph.edges()):
+            warn_once("The directions of the topology's edges are not used: each edge connects both ways.")
     try:
-        weights = _read_weights(graph)
+        if isinstance(graph, Mapping):
+            found = [(one, other, _read_weight(row, other)) for one, row in graph.items() for other in row]
+            pairs, weights = [each[:2] for each in found if each[2] != 0], [each[2] for each in found if each[2] != 0]
+        else:
+            pairs = [(one, other) for one, other in (graph.edges() if hasattr(graph, "edges") else graph)]
     except (TypeError, ValueError):
         hint = "Give a name such as 'ring', a path, a networkx graph, or pairs of names or zero-based numbers"
         raise ConfigError("topology", f"this {type(graph).__name__} is not a list of edges", hint=hint) from None
-    pairs = [pair for pair, weight in weights if weight]
-    if any(weight not in (0, 1) for _, weight in weights):
+    if any(isinstance(weight, Real) and weight != 1 for weight in weights):
         warn_once("The weights of the topology's edges are not used: the architecture has its own rule for weights.")
-    if hasattr(graph, "is_directed") and not all(graph.has_edge(other, one) for one, other in pairs):
-        warn_once("The directions of the topology's edges are not used: each edge connects both ways.")
     return pairs
 
 
-def _read_weights(graph: Any) -> list[tuple[tuple[Any, Any], float]]:
-    """Return each edge with its weight, which is 1 where none is given, and 0 for a zero of a mixing matrix."""
-    rows = getattr(graph, "adj", graph)
-    if not isinstance(rows, Mapping):
-        return [((one, other), 1) for one, other in (graph.edges() if hasattr(graph, "edges") else graph)]
-    edges = graph.edges() if rows is not graph else ((one, other) for one, others in rows.items() for other in others)
-    found = []
-    for one, other in edges:
-        data = rows[one][other] if isinstance(rows[one], Mapping) else None
-        weight = data.get("weight") if isinstance(data, Mapping) else data
-        found.append(((one, other), float(weight) if isinstance(weight, SupportsFloat) else 1.0))
-    return found
+def _read_weight(row: object, other: object) -> Real | None:
+    """Return a neighbour's number in a row of a mixing matrix, where 0 means no edge; None if it has none."""
+    weight = python_number(row[other]) if isinstance(row, Mapping) else None
+    return weight if isinstance(weight, Real) else None
 
 
 def describe_graph(graph: Any) -> str:

@@ -2,26 +2,37 @@
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections import deque
 from collections.abc import Iterable, Mapping
+from functools import cached_property
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
 Marks: TypeAlias = Mapping[str, object]
 
-_ITEMS: Final = 256
+_ITEMS: Final = 64
 """Only so many items of a container or an array are compared."""
+_UNKNOWN: Final = object()
 
 
 def mark_attributes(owner: object, names: Iterable[str] | None = None) -> Marks:
     """Return for some attributes, by default all, a value that differs after most changes of them."""
-    held = dict(getattr(owner, "__dict__", {}))
-    return {name: _mark(held[name], 2) for name in (held if names is None else names) if name in held}
+    held, marks = dict(getattr(owner, "__dict__", {})), dict[str, object]()
+    for name in held if names is None else names:
+        if name in held and not isinstance(inspect.getattr_static(type(owner), name, None), cached_property):
+            try:
+                marks[name] = _mark(held[name], 2)
+            except Exception:  # of an unusual object, or one that another thread is changing
+                marks[name] = _UNKNOWN
+    return marks
 
 
 def find_changed(before: Marks, after: Marks) -> str | None:
     """Return an attribute that has been added or changed."""
-    return next((name for name, mark in after.items() if name not in before or before[name] != mark), None)
+    changed = (name for name, mark in after.items() if name not in before or before[name] != mark)
+    return next((name for name in changed if _UNKNOWN not in (before.get(name), after[name])), None)
 
 
 def _mark(value: Any, depth: int) -> object:
@@ -30,11 +41,13 @@ def _mark(value: Any, depth: int) -> object:
     if isinstance(value, float):
         return value.hex()  # NaN equals itself then
     if isinstance(value, dict | list | tuple | set | deque):
-        try:
-            items = list(islice(value.values() if isinstance(value, dict) else value, _ITEMS if depth else 0))
-        except RuntimeError:  # another thread is changing it
-            return object()
+        items = islice(dict.values(value) if isinstance(value, dict) else value, _ITEMS if depth else 0)
         return len(value), [_mark(item, depth - 1) for item in items]
-    if type(value).__module__ == "numpy" and hasattr(value, "flat"):
+    if type(value).__module__ == "numpy" and value.dtype.kind in "biuf":
         return value.flat[:_ITEMS].tobytes()
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(value, torch.Tensor):
+        return repr(value.detach().flatten()[:_ITEMS].tolist())
+    if torch is not None and isinstance(value, torch.nn.Module):
+        return _mark([each for each in value.parameters() if each.requires_grad][-2:], 1)
     return id(value)

@@ -530,7 +530,7 @@ def _name(name: object) -> str:
 
 def _require_tensors(value: object, where: str) -> Tensors:
     if not isinstance(value, Tensors):
-        raise WrongType(where, "rc.Tensors", type(value).__name__)
+        raise WrongType(where, "Tensors", type(value).__name__)
     return value
 
 

@@ -143,3 +143,9 @@ def test_a_codec_that_fails_on_the_state_of_another_names_the_cause(tmp_path):
     run(upload="ef(topk(0.1))", checkpoints=tmp_path)
     with pytest.raises(rc.errors.RolecallError, match=r"Counting\.encode .* resumed with another codec"):
         run(upload=Counting(), rounds=4, checkpoints=tmp_path, resume="last")
+
+
+def test_the_state_that_a_codec_had_with_statistics_starts_anew():
+    params = rc.Tensors({"weight": np.float32([0.4]), "mean": np.float32([2])}, parts={"mean": "statistics"})
+    _, state = Full(Counting()).share(params, {"codec": params}, 0, np.random.default_rng(0))
+    assert [kept["calls"] for kept in state.values() if "calls" in kept] == [1]

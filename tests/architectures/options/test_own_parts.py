@@ -165,9 +165,9 @@ def test_fields_that_a_stopper_adds_to_its_state_are_reported(caplog):
     assert caplog.text.count("CountingStopper.update returns a WithCount") == 1
 
 
-def weighted_ring():
+def weighted_ring(weight=0.9):
     graph = nx.cycle_graph(4)
-    graph.edges[0, 1]["weight"] = 0.9
+    graph.edges[0, 1]["weight"] = weight
     return graph
 
 
@@ -180,6 +180,9 @@ def mixing_matrix():
     ("make_graph", "text"),
     [
         (weighted_ring, "weights"),
+        (lambda: weighted_ring(0), "weights"),
+        (lambda: nx.MultiGraph(weighted_ring()), "weights"),
+        (lambda: weighted_ring(np.ones(2)), None),
         (mixing_matrix, "weights"),
         (lambda: nx.cycle_graph(4, nx.DiGraph), "directions"),
         (lambda: nx.cycle_graph(4).to_directed(), None),

@@ -72,3 +72,10 @@ def test_an_overflow_among_peers_is_named_at_both_ends(caplog):
     run(normalizing(), data, dpsgd, rounds=20, lr=0.01, secure="secagg(bits=32)")
     assert "a weighted value of '0.running_var' is not within" in caplog.text
     assert "beyond the range of the sum" in caplog.text
+
+
+def test_a_sum_of_statistics_alone_is_not_taken_for_lost(caplog):
+    model = TorchModel(normalizing(), loss="mse", local=["*.weight", "*.bias"])
+    app = fedavg.app(model, [table(64, at) for at in range(3)], rounds=1, secure="secagg")
+    assert rc.run_sync(app, engine="sim", seed=1).final["0.running_mean"].any()
+    assert "lost in rounding" not in caplog.text

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rolecall.core.tensor_buffers import Array, Part, Spec
+from rolecall.core.tensor_buffers import Array, Part, Spec, layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import WeightedMean, Weighting
 from rolecall.learn.metrics import numbers
@@ -83,7 +83,7 @@ class SummandFormat(msgspec.Struct, frozen=True):
     def is_resolved(self, total: UpdateSum, params: Tensors) -> bool:
         """Return whether the summed change of any trained value stands out from the errors of rounding."""
         spans = list_spans(_only(self._get_origin(params), AVERAGED))
-        trained = (total.change[span] for entry, span in spans if entry.part == "trained")
+        trained = [total.change[span] for entry, span in spans if entry.part == "trained"] or [total.change]
         return any(abs(each).max(initial=0) > 4 * self.fixed_point.step * math.sqrt(total.clients) for each in trained)
 
     def encode(self, update: Update, params: Tensors, trained: int) -> Summand:
@@ -148,4 +148,4 @@ class SummandFormat(msgspec.Struct, frozen=True):
 
 
 def _only(params: Tensors, parts: tuple[Part, ...]) -> Spec:
-    return tuple(entry for entry in params.spec if entry.part in parts)
+    return layout_of(params.spec).only(parts).spec

@@ -45,11 +45,12 @@ class Full:
         if self.codec is None:
             return pack_exactly("model", model), state
         trained = model.only("trained")
-        encoded, kept = encode_update(self.codec, trained, state.get("codec"), rng)
+        key = "codec" if trained is model else "codec of trained"  # in earlier checkpoints it got the statistics too
+        encoded, kept = encode_update(self.codec, trained, state.get(key), rng)
         plan = plan_of(trained.spec)
         error = plan.vector(trained) - plan.vector(self.codec.decode(encoded, trained))
         encoded |= pack_exactly("statistics", model.only(*_EXACT))
-        return encoded, {"error": hold(error)} | ({} if kept is None else {"codec": kept})
+        return encoded, {"error": hold(error)} | ({} if kept is None else {key: kept})
 
     def decode(self, encoded: Encoded, like: Tensors) -> Tensors:
         if self.codec is None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, FunctionType
 
 from rolecall.core.attributes import Marks, find_changed, mark_attributes
+from rolecall.core.channels import Channel
 from rolecall.core.declarations import declarations
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
@@ -24,7 +25,7 @@ def warn_of_unsaved(role: Role, before: Marks | None) -> None:
     """Warn if such an attribute has changed since `mark_unsaved`."""
     if before is not None and (name := find_changed(before, mark_unsaved(role) or {})) is not None:
         problem = f"{_list_unsaved(type(role))[name]} changes its attribute {name!r} after setup()"
-        cure = "If later steps depend on it, keep it in rc.State, or override snapshot() and restore()"
+        cure = "If later steps depend on it, keep it in rc.State or an element, or override snapshot() and restore()"
         warn_once(f"{problem}, and a resume, a restart or a move resets it. {cure}.")
 
 
@@ -57,12 +58,14 @@ def _list_unsaved(cls: type[Role]) -> dict[str, str]:
         name: base.__name__
         for base in own
         for member in vars(base).values()
-        for name in _list_names(getattr(inspect.unwrap(getattr(member, "handler", member)), "__code__", None))
+        for name in _list_names(member.handler if isinstance(member, Channel) else member)
         if name not in declared and not isinstance(inspect.getattr_static(cls, name, None), State)
     }
 
 
 def _list_names(code: object) -> Iterator[str]:
+    if isinstance(code, FunctionType):
+        code = getattr(inspect.unwrap(code), "__code__", None)
     if isinstance(code, CodeType):
         yield from code.co_names
         for constant in code.co_consts:

@@ -403,7 +403,10 @@ def dec_hook(hint: Any, found: Any) -> Any:
             return target(msgspec.convert(found, list[int]))
     if target in (OrderedDict, Counter) and isinstance(found, dict):
         keys, values, *_ = (*(typing.get_args(hint) or (Any,)), int if target is Counter else Any)
-        return target(msgspec.convert(found, dict[keys, values], dec_hook=dec_hook))  # type: ignore[valid-type]
+        try:
+            return target(msgspec.convert(found, dict[keys, values], dec_hook=dec_hook))  # type: ignore[valid-type]
+        except msgspec.ValidationError:  # whose path would replace that of the whole value
+            raise _mismatch(hint, "other keys or values") from None
     if any(issubclass(target, plain) and isinstance(found, plain) for plain in _UNWRAP):
         return typing.cast(Any, target)(found)
     raise _mismatch(hint, type_name(type(found)))
