@@ -112,7 +112,8 @@ def parse_changing(topology: str) -> tuple[str, Any] | None:
 def list_pairs(graph: Any) -> list[tuple[Any, Any]]:
     """Return the edges of a networkx graph, a mapping of members to their neighbours, or an iterable of pairs."""
     weights: list[Any] = []
-    if isinstance(graph, getattr(sys.modules.get("networkx"), "Graph", ())):
+    is_networkx = isinstance(graph, getattr(sys.modules.get("networkx"), "Graph", ()))
+    if is_networkx:
         weights = [weight for _, _, weight in graph.edges(data="weight")]
         if not all(graph.has_edge(other, one) for one, other in graph.edges()):
             warn_once("The directions of the topology's edges are not used: each edge connects both ways.")
