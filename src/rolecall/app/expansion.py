@@ -41,11 +41,21 @@ from rolecall.app.spec import (
     with_fields,
     with_source,
 )
-from rolecall.app.values import Substitution, ValueScope, overridden, plain, resolved, separate_own_parameters
+from rolecall.app.values import (
+    Substitution,
+    ValueScope,
+    find_references,
+    is_referenced,
+    overridden,
+    plain,
+    resolved,
+    separate_own_parameters,
+)
 from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.ids import RoleId, expand_range, is_pattern, matches, order_as_listed
+from rolecall.core.notices import warn_once
 from rolecall.runtime.messaging.directory import NATIVE
 
 _Settings = TypeVar("_Settings", bound=Containers | PodSettings)
@@ -78,6 +88,9 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
         raise app.source.error((), problem, "Run the original application file")
     else:
         result = app if seed is None else with_fields(app, seed=_seed(app, seed))
+        if app.seed not in (None, result.seed):
+            problem = f"it is already expanded, so $seed, $random and graphs keep their values of seed {app.seed}"
+            warn_once(f"{app.source.name}: {problem}. For an independent run, use the original application.")
     structure.check(result)
     read_main_metric(result)
     if (size := result.limits.message_bytes) is not None and size < LEAST_MESSAGE_BYTES:
@@ -146,6 +159,11 @@ def _seed(app: App, given: int | None) -> int:
 def _substituted(app: App, overrides: Iterable[str]) -> App:
     """Return the application with its parameters overridden and replaced, and its types checked again."""
     parameters = monitor_main_metric(app, overridden(app.parameters, overrides))
+    if names := [text.partition("=")[0].strip() for text in overrides]:
+        references = find_references({**tree_of(app), "presets": _presets(app)})
+        for name in names:
+            if not is_referenced(name, references) and not any(is_referenced(each, [name]) for each in references):
+                warn_once(f"--set {name}: nothing refers to this parameter, so it has no effect.")
     substitution = Substitution(parameters, app.source)
     tree = substitution.of(
         {**separate_own_parameters(tree_of(app)), "parameters": parameters, "presets": _presets(app)}, ()
@@ -414,6 +432,9 @@ class _Expansion:
             raise self.source.error(path, f"found {' and '.join(sources)}, expected exactly one of them")
         if sources == ["value"] and spec.options:
             raise self.source.error((*path, "options"), "a value takes no options", "Use class or factory")
+        if scope.count > 1 and isinstance(spec.save, str) and "$" not in spec.save:
+            problem = "nodes that share a file system overwrite each other's file"
+            warn_once(f"{self.source.where((*path, 'save'))}: {problem}. Put $node into its name.")
         files = {key: getattr(spec, key) for key in ("save", "restore") if getattr(spec, key) is not None}
         return msgspec.structs.replace(
             spec,

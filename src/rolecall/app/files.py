@@ -12,6 +12,7 @@ import logging
 import os
 import re
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,14 @@ from rolecall.app.conversion import (
 )
 from rolecall.app.saved_objects import pack_small_object
 from rolecall.app.spec import App, KeyPath, SourceMap, with_source
-from rolecall.app.values import ReferenceWithDefault, find_references, list_parameters, plain, separate_own_parameters
+from rolecall.app.values import (
+    ReferenceWithDefault,
+    find_references,
+    is_referenced,
+    list_parameters,
+    plain,
+    separate_own_parameters,
+)
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.exports import public_path
 from rolecall.core.file_formats import warn_of_other_format
@@ -68,7 +76,7 @@ def load(path: str | os.PathLike[str]) -> App:
 def _warn_of_unused(app: App, added: set[str], references: set[str]) -> None:
     """Warn of each of the `added` parameters that no reference names, alone or with its group."""
     names = list(list_parameters(app.parameters))
-    used = [name for name in names if any(f"{name}.".startswith(f"{each}.") for each in references)]
+    used = [name for name in names if is_referenced(name, references)]
     for name in names:
         if name in added and name not in used:
             where = app.source.where(("parameters", *name.split(".")))
@@ -126,6 +134,7 @@ def _read(path: Path, including: tuple[Path, ...], added: set[str]) -> Document:
         included = _read(_included(path.parent / name, key, source, circle), circle, added)
         if "roles" in below.tree:
             added |= _find_parameters(included.tree) - _find_parameters(below.tree)
+        _warn_of_undone(below, included, path.parent / name)
         below = _over(below, included)
     if names:
         added |= _find_parameters(tree) - _find_parameters(below.tree)
@@ -160,7 +169,31 @@ def _included(target: Path, key: KeyPath, source: SourceMap, including: tuple[Pa
     return target
 
 
+def _warn_of_undone(below: Document, above: Document, file: Path) -> None:
+    """Warn of a setting that is undone because `file` includes a base that was read before that setting."""
+    resolve = cache(os.path.realpath)
+    bases = {resolve(place.file) for place in below.locations.values()} - {resolve(file)}
+    for key, place in above.locations.items():
+        before, value = _find(below.tree, key), _find(above.tree, key)
+        if resolve(place.file) in bases and not isinstance(value, dict) and key in below.locations and before != value:
+            where = SourceMap(str(file), below.locations).where(key)
+            text = "%s: it is undone by %s, which %s includes again. Set it in the including file."
+            logger.warning(text, where, place.file, file.name)
+
+
+def _find(tree: Any, path: KeyPath) -> Any:
+    """Return the value at a path of mappings, or None."""
+    for key in path:
+        tree = tree.get(key) if isinstance(tree, dict) else None
+    return tree
+
+
 def _over(below: Document, above: Document) -> Document:
+    for key in above.locations:
+        is_section = len(key) == 1 or (key and key[-1] in ("options", "elements"))
+        if is_section and _find(above.tree, key) is None and isinstance(_find(below.tree, key) or None, dict):
+            where = SourceMap("", above.locations).where(key)
+            logger.warning("%s: it is empty, which drops the included settings. To keep them, remove it.", where)
     return Document(merged(below.tree, above.tree, ()), {**below.locations, **above.locations})
 
 

@@ -179,7 +179,8 @@ def _select_own(
 
 
 def _identify(slot: str, spec: ElementSpec) -> str:
-    return repr((slot, _identified(msgspec.structs.asdict(spec))))
+    options = {name: spec.options[name] for name in sorted(spec.options, key=str)}  # keywords have no order
+    return repr((slot, _identified({**msgspec.structs.asdict(spec), "options": options})))
 
 
 def _element_source(slot: str, spec: ElementSpec, where: str, search: tuple[str, ...]) -> ElementSource:

@@ -135,6 +135,11 @@ def find_references(tree: Any) -> set[str]:
     return {name for part in parts for name in find_references(part)}
 
 
+def is_referenced(name: str, references: Iterable[str]) -> bool:
+    """Return whether one of `find_references` names a parameter, alone or with its group."""
+    return any(f"{name}.".startswith(f"{each}.") for each in references)
+
+
 class ReferenceWithDefault(str):
     """`${name}`, as a builder writes it: it stands for `default` in an application that has no such parameter."""
 

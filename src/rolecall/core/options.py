@@ -306,7 +306,16 @@ def _may_be_dataclass(cls: type) -> bool:
 
 def _copy_default(cls: type, name: str, declared: Option) -> Any:
     value = next((own[name] for base in cls.__mro__ if name in (own := vars(base).get(_OWN, ()))), declared).default
-    return copy.copy(value) if isinstance(value, list | dict) else value
+    return _copy_containers(value)
+
+
+def _copy_containers(value: Any) -> Any:
+    """Return lists, dicts and sets as copies, also those within others; other objects are shared."""
+    copied = copy.copy(value) if isinstance(value, list | dict | set) else value
+    if isinstance(copied, list | dict):
+        for key in range(len(copied)) if isinstance(copied, list) else copied:
+            copied[key] = _copy_containers(copied[key])
+    return copied
 
 
 def _describe_generated(function: Any) -> tuple[type | None, list[tuple[str, Option]]] | None:
