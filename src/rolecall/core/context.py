@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from enum import IntEnum
 from functools import partial
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar, cast
 
 import anyio
 from anyio import from_thread
@@ -208,13 +208,40 @@ def prioritized(priority: Priority) -> Iterator[None]:
         PRIORITY.reset(token)
 
 
-class Flops(float):
+class _Cost(float):
+    """A number that keeps its unit in sums and multiples; a plain number would count as samples."""
+
+    __slots__ = ()
+
+    def _like(self, value: float) -> Self:
+        return type(self)(value)
+
+    def _wrap(self, result: float) -> Self:
+        return NotImplemented if result is NotImplemented else self._like(result)
+
+    def __add__(self, other: float) -> Self:
+        return self._wrap(super().__add__(other))
+
+    def __sub__(self, other: float) -> Self:
+        return self._wrap(super().__sub__(other))
+
+    def __mul__(self, other: float) -> Self:
+        return self._wrap(super().__mul__(other))
+
+    def __truediv__(self, other: float) -> float:
+        result = super().__truediv__(other)
+        return result if isinstance(other, _Cost) else self._wrap(result)
+
+    __radd__, __rmul__ = __add__, __mul__
+
+
+class Flops(_Cost):
     """A cost in floating-point operations: `compute(fn, cost=Flops(2e9))`; a plain number counts samples."""
 
     __slots__ = ()
 
 
-class Batches(float):
+class Batches(_Cost):
     """The cost of training on `samples` samples in batches of `size`: `compute(fn, cost=Batches(1000, 8))`.
 
     Each step has an overhead, so small batches take longer. As a number, it is the count of samples.
@@ -230,6 +257,12 @@ class Batches(float):
         made = super().__new__(cls, samples)
         made.size = size
         return made
+
+    def __getnewargs__(self) -> tuple[Any, ...]:  # type: ignore[override]
+        return float(self), self.size  # a total in a role's state is copied
+
+    def _like(self, value: float) -> Self:
+        return type(self)(value, self.size) if self.size >= 1 else cast(Self, value)
 
 
 class Computation(partial[T]):

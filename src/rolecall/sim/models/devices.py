@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -94,7 +95,7 @@ class DeviceProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         if cost is None:
             cost = DEFAULT_COST
         flops = cost if isinstance(cost, Flops) else _convert_cost(cost, SAMPLE_FLOPS)
-        return max(flops, 0.0) / self.flops_per_s
+        return max(float(flops), 0.0) / self.flops_per_s
 
 
 class OutOfMemory(RolecallError):
@@ -153,7 +154,7 @@ class Device:
     async def core(self) -> Core:
         """Wait in turn for a core; give it back with `release`."""
         if self._free:
-            return self._free.pop(0)
+            return self._free.pop()  # the one used last, or work in several calls would never use up a credit
         waiter: asyncio.Future[Core] = asyncio.get_running_loop().create_future()
         self._waiting.append(waiter)
         try:
@@ -271,7 +272,9 @@ def _convert_cost(samples: float, sample_flops: float) -> Flops:
 
 
 def _is_dataset(value: object) -> bool:
-    return hasattr(value, "__len__") and (hasattr(type(value), "x") or "x" in getattr(value, "__dict__", ()))
+    has_arrays = hasattr(type(value), "x") or "x" in getattr(value, "__dict__", ())
+    is_of_torch = isinstance(value, getattr(sys.modules.get("torch.utils.data"), "Dataset", ()))
+    return hasattr(value, "__len__") and (has_arrays or is_of_torch)
 
 
 def _count_flops(model: Any, data: Any) -> float:
