@@ -258,7 +258,7 @@ class Batches(_Cost):
         made.size = size
         return made
 
-    def __getnewargs__(self) -> tuple[Any, ...]:  # type: ignore[override]
+    def __getnewargs__(self) -> tuple[Any, ...]:
         return float(self), self.size  # a total in a role's state is copied
 
     def _like(self, value: float) -> Self:
