@@ -30,6 +30,7 @@ FILES = {
     "long": "include: [base.yaml]\nparameters: {steps: 100}",
     "same": "include: [base.yaml]",
     "both": "include: [slow.yaml, long.yaml]",
+    "cured": "include: [slow.yaml, long.yaml]\nparameters: {lr: 0.01}",
     "harmless": "include: [same.yaml, long.yaml]",
     "reset": "include: [slow.yaml, base.yaml]",
     "empty": "include: [base.yaml]\nroles:\n  n:\n    r:\n      options:\n        # lr: 0.3\n",
@@ -47,6 +48,8 @@ def _warn_again():
     [
         ("base", ["lr=0.9"], None),
         ("harmless", [], None),
+        ("cured", [], None),
+        ("fixed", ["steps=${lr}", "lr=3"], None),
         ("reset", [], None),
         ("fixed", ["steps=2"], None),
         ("both", [], "slow.yaml:2: parameters.lr: it is undone by"),
@@ -73,7 +76,9 @@ def test_a_new_seed_for_an_expanded_application(caplog):
     assert "keep their values of seed 1" in caplog.text
 
 
-@pytest.mark.parametrize(("path", "is_shared"), [("one.safetensors", True), ("$node.safetensors", False)])
+@pytest.mark.parametrize(
+    ("path", "is_shared"), [("one.safetensors", True), ("$seed.safetensors", True), ("$node.safetensors", False)]
+)
 def test_one_file_for_the_elements_of_several_nodes(path, is_shared, caplog):
     rc.expand(make({"r": rc.RoleSpec(Tuned, elements={"box": rc.ElementSpec(dict, save=path)})}))
     assert caplog.text.count("overwrite each other") == is_shared
@@ -96,3 +101,28 @@ def test_a_shared_element_does_not_depend_on_the_order_of_its_options():
     }
     history = rc.run_sync(make(roles, "n1"), engine="sim")
     assert sorted(each[2] for each in history.returned.values()) == [1, 2]
+
+
+def test_one_node_of_a_pattern_may_save_to_any_file(caplog):
+    saving = rc.RoleSpec(Tuned, elements={"box": rc.ElementSpec(dict, save="one.safetensors")})
+    roles = {"n*": {"r": rc.RoleSpec(Tuned)}, "n1": {"r": saving}}
+    rc.expand(rc.App(name="x", nodes={"n[1-2]": rc.NodeSpec()}, roles=roles, start="n*/*.get"))
+    assert not caplog.messages
+
+
+def test_a_default_may_be_read_only_or_contain_itself():
+    class ReadOnly(dict):
+        def __setitem__(self, key, value):
+            raise TypeError
+
+        def __copy__(self):
+            return self
+
+    circle = []
+    circle.append(circle)
+
+    class Unusual(rc.Role):
+        table: dict = rc.option(ReadOnly(a=[1]), "a table")
+        nested: list = rc.option(circle, "a list")
+
+    assert (Unusual().table, len(Unusual().nested)) == ({"a": [1]}, 1)

@@ -198,3 +198,21 @@ def test_changes_in_place_are_reported_and_unusual_attributes_are_not(change, tm
     run(rc.RoleSpec(Changing, {"change": change}), checkpoints=tmp_path)
     found = [message.split()[4] for message in caplog.messages if "changes its attribute" in message]
     assert found == [repr(change)] * bool(change)
+
+
+class Aliasing(rc.Role):
+    state = rc.State(Count)
+    net: nn.Module = rc.element()
+
+    async def setup(self) -> None:
+        self.head, self.weights = self.net[-1], list(self.net.parameters())
+
+    async def main(self) -> None:
+        with torch.no_grad():
+            self.head.weight.add_(len(self.weights))
+
+
+def test_an_attribute_that_refers_into_an_element_is_not_reported(tmp_path, caplog):
+    net = rc.ElementSpec(factory=lambda: nn.Sequential(nn.Linear(1, 1)))
+    run(rc.RoleSpec(Aliasing, elements={"net": net}), checkpoints=tmp_path)
+    assert any(tmp_path.iterdir()) and "changes its attribute" not in caplog.text

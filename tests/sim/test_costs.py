@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 import copy
-from typing import Any
 
+import numpy as np
 import pytest
-import torch
-from torch import nn
 
 import rolecall as rc
-from rolecall.learn import ArrayDataset, TorchModel
 
 
-def measure(costs, device="edge", **elements):
+def measure(costs, device="edge"):
     class Working(rc.Role):
-        model: Any = rc.element(optional=True)
-        data: Any = rc.element(optional=True)
-
         async def main(self) -> None:
             for cost in costs:
                 await self.compute(int, cost=cost)
             self.log(done=1)
 
-    role = rc.RoleSpec(Working, elements={name: rc.ElementSpec(value=value) for name, value in elements.items()})
+    role = rc.RoleSpec(Working)
     app = rc.App(name="test", nodes={"a": rc.NodeSpec(device=device)}, roles={"a": {"working": role}})
     return rc.run_sync(app, engine="sim").metrics[-1].time_s
 
@@ -36,7 +30,15 @@ def test_a_phone_throttles_however_its_work_is_divided(calls):
 
 
 @pytest.mark.parametrize(
-    "cost", [3 * rc.Flops(1e5), rc.Flops(1e5) * 3, rc.Flops(6e5) / 2, sum([rc.Flops(1e5)] * 3), rc.Flops(4e5) - 1e5]
+    "cost",
+    [
+        3 * rc.Flops(1e5),
+        np.int64(3) * rc.Flops(1e5),
+        rc.Flops(1e5) * np.float32(3),
+        rc.Flops(6e5) / 2,
+        sum([rc.Flops(1e5)] * 3),
+        rc.Flops(4e5) - 1e5,
+    ],
 )
 def test_arithmetic_keeps_operations(cost):
     assert measure([cost]) == pytest.approx(measure([]) + 3e5 / 3e9)
@@ -45,11 +47,10 @@ def test_arithmetic_keeps_operations(cost):
 def test_arithmetic_keeps_the_batch_size():
     assert measure([2 * rc.Batches(500, 8)]) == measure([rc.Batches(1000, 8)]) > measure([1000])
     assert copy.deepcopy(1.0 + rc.Batches(500, 8)).size == 8
+    assert (np.ones(2) * rc.Flops(2)).tolist() == [2, 2]
     assert type(rc.Flops(4) / rc.Flops(2)) is float
 
 
-def test_a_dataset_of_torch_costs_as_much_as_arrays():
-    model = TorchModel(nn.Sequential(nn.Conv2d(1, 32, 3), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(32, 2)))
-    x, y = torch.zeros(8, 1, 32, 32), torch.arange(8) % 2
-    arrays, items = ArrayDataset(x.numpy(), y.numpy()), torch.utils.data.TensorDataset(x, y)
-    assert measure([1000], model=model, data=items) == measure([1000], model=model, data=arrays)
+def test_costs_of_two_units_are_not_added():
+    with pytest.raises(TypeError, match="Flops and Batches"):
+        rc.Flops(1e9) + rc.Batches(1000, 8)

@@ -44,7 +44,6 @@ from rolecall.app.spec import (
 from rolecall.app.values import (
     Substitution,
     ValueScope,
-    find_references,
     is_referenced,
     overridden,
     plain,
@@ -89,7 +88,7 @@ def expand(app: App, overrides: Iterable[str] = (), *, seed: int | None = None) 
     else:
         result = app if seed is None else with_fields(app, seed=_seed(app, seed))
         if app.seed not in (None, result.seed):
-            problem = f"it is already expanded, so $seed, $random and graphs keep their values of seed {app.seed}"
+            problem = f"it is already expanded, so any $seed, $random and graphs keep their values of seed {app.seed}"
             warn_once(f"{app.source.name}: {problem}. For an independent run, use the original application.")
     structure.check(result)
     read_main_metric(result)
@@ -159,15 +158,13 @@ def _seed(app: App, given: int | None) -> int:
 def _substituted(app: App, overrides: Iterable[str]) -> App:
     """Return the application with its parameters overridden and replaced, and its types checked again."""
     parameters = monitor_main_metric(app, overridden(app.parameters, overrides))
-    if names := [text.partition("=")[0].strip() for text in overrides]:
-        references = find_references({**tree_of(app), "presets": _presets(app)})
-        for name in names:
-            if not is_referenced(name, references) and not any(is_referenced(each, [name]) for each in references):
-                warn_once(f"--set {name}: nothing refers to this parameter, so it has no effect.")
     substitution = Substitution(parameters, app.source)
     tree = substitution.of(
         {**separate_own_parameters(tree_of(app)), "parameters": parameters, "presets": _presets(app)}, ()
     )
+    for name in (text.partition("=")[0].strip() for text in overrides):
+        if not any(is_referenced(name, [each]) or is_referenced(each, [name]) for each in substitution.used):
+            warn_once(f"--set {name}: nothing refers to this parameter, so it has no effect.")
     return app_of(tree, app.source.moved(substitution.origins))
 
 
@@ -214,6 +211,8 @@ class _Expansion:
         """For each key of `roles`, the nodes that it matches and their positions."""
         self.stencils: dict[tuple[str, ...], dict[str, _Stencil]] = {}
         """In a large application, the roles of the first node that some keys of `roles` match."""
+        self._savers: dict[str, str] = {}
+        """The first node that saves an element to each file."""
 
     def app(self) -> App:
         """Return the expanded application, its source map pointing to where things were written."""
@@ -432,17 +431,21 @@ class _Expansion:
             raise self.source.error(path, f"found {' and '.join(sources)}, expected exactly one of them")
         if sources == ["value"] and spec.options:
             raise self.source.error((*path, "options"), "a value takes no options", "Use class or factory")
-        if scope.count > 1 and isinstance(spec.save, str) and "$" not in spec.save:
+        files = {
+            key: str(resolved(file, scope, (*path, key), self.source))
+            for key in ("save", "restore")
+            if (file := getattr(spec, key)) is not None
+        }
+        if "save" in files and self._savers.setdefault(files["save"], scope.node) != scope.node:
             problem = "nodes that share a file system overwrite each other's file"
             warn_once(f"{self.source.where((*path, 'save'))}: {problem}. Put $node into its name.")
-        files = {key: getattr(spec, key) for key in ("save", "restore") if getattr(spec, key) is not None}
         return msgspec.structs.replace(
             spec,
             class_=_reference(spec.class_),
             factory=_reference(spec.factory),
             initialize=_reference(spec.initialize),
             options=resolved(spec.options, scope, (*path, "options"), self.source, ("elements", slot, "options")),
-            **{key: str(resolved(file, scope, (*path, key), self.source)) for key, file in files.items()},
+            **files,
         )
 
     # -------------------------------------------------------------------------------------------- relationships, calls

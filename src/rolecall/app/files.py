@@ -11,7 +11,7 @@ import enum
 import logging
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -127,18 +127,22 @@ def _read(path: Path, including: tuple[Path, ...], added: set[str]) -> Document:
     names = [] if include is None else [include] if isinstance(include, str) else include
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
         raise source.error(("include",), f"found {shown(include)}, expected a list of files")
-    below = Document({}, {})
+    below, undone = Document({}, {}), list[tuple[KeyPath, Any, str]]()
     for index, name in enumerate(names):
         key: KeyPath = ("include", index) if isinstance(include, list) else ("include",)
         circle = (*including, path.resolve())
         included = _read(_included(path.parent / name, key, source, circle), circle, added)
         if "roles" in below.tree:
             added |= _find_parameters(included.tree) - _find_parameters(below.tree)
-        _warn_of_undone(below, included, path.parent / name)
+        undone += _find_undone(below, included, path.parent / name)
         below = _over(below, included)
     if names:
         added |= _find_parameters(tree) - _find_parameters(below.tree)
-    return _over(below, Document(tree, locations))
+    whole = _over(below, Document(tree, locations))
+    for key, value, problem in undone:
+        if key not in locations and _find(whole.tree, key) != value:
+            logger.warning("%s. Set it in %s.", problem, path.name)
+    return whole
 
 
 def _find_parameters(tree: dict[str, Any]) -> set[str]:
@@ -169,16 +173,19 @@ def _included(target: Path, key: KeyPath, source: SourceMap, including: tuple[Pa
     return target
 
 
-def _warn_of_undone(below: Document, above: Document, file: Path) -> None:
-    """Warn of a setting that is undone because `file` includes a base that was read before that setting."""
+def _find_undone(below: Document, above: Document, file: Path) -> Iterator[tuple[KeyPath, Any, str]]:
+    """Yield each setting that `file` overwrites by including an earlier base again: its key, value and description."""
     resolve = cache(os.path.realpath)
     bases = {resolve(place.file) for place in below.locations.values()} - {resolve(file)}
     for key, place in above.locations.items():
-        before, value = _find(below.tree, key), _find(above.tree, key)
-        if resolve(place.file) in bases and not isinstance(value, dict) and key in below.locations and before != value:
+        is_repeated = resolve(place.file) in bases and not isinstance(_find(above.tree, key), dict)
+        if is_repeated and key in below.locations and resolve(below.locations[key].file) != resolve(place.file):
             where = SourceMap(str(file), below.locations).where(key)
-            text = "%s: it is undone by %s, which %s includes again. Set it in the including file."
-            logger.warning(text, where, place.file, file.name)
+            yield (
+                key,
+                _find(below.tree, key),
+                f"{where}: it is undone by {place.file}, which {file.name} includes again",
+            )
 
 
 def _find(tree: Any, path: KeyPath) -> Any:

@@ -136,7 +136,7 @@ def find_references(tree: Any) -> set[str]:
 
 
 def is_referenced(name: str, references: Iterable[str]) -> bool:
-    """Return whether one of `find_references` names a parameter, alone or with its group."""
+    """Return whether one of some references names a parameter, alone or with its group."""
     return any(f"{name}.".startswith(f"{each}.") for each in references)
 
 
@@ -190,6 +190,8 @@ class Substitution:
 
     def __init__(self, parameters: Mapping[str, Any], source: SourceMap) -> None:
         self.origins: dict[KeyPath, KeyPath] = {}
+        self.used: set[str] = set()
+        """The parameters and groups that references have named."""
         self._parameters, self._source = parameters, source
         self._open: list[str] = []  # parameters that are being replaced, each inside the one before
         self._values = 0
@@ -267,6 +269,7 @@ class Substitution:
             if not isinstance(value, dict) or key not in value:
                 raise self._source.error(path, *_missing(self._parameters, name))
             value = value[key]
+        self.used.add(name)
         self._open.append(name)
         try:
             return self.of(value, ("parameters", *name.split(".")))

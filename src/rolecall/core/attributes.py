@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from functools import cached_property
 from itertools import islice
 from typing import Any, Final, TypeAlias
@@ -17,13 +17,16 @@ _ITEMS: Final = 64
 _UNKNOWN: Final = object()
 
 
-def mark_attributes(owner: object, names: Iterable[str] | None = None) -> Marks:
-    """Return for some attributes, by default all, a value that differs after most changes of them."""
+def mark_attributes(owner: object, names: Iterable[str] | None = None, ignored: Container[int] = ()) -> Marks:
+    """Return for some attributes, by default all, a value that differs after most changes of them.
+
+    Changes within the objects whose `id` is `ignored` do not count.
+    """
     held, marks = dict(getattr(owner, "__dict__", {})), dict[str, object]()
     for name in held if names is None else names:
         if name in held and not isinstance(inspect.getattr_static(type(owner), name, None), cached_property):
             try:
-                marks[name] = _mark(held[name], 2)
+                marks[name] = _mark(held[name], 2, ignored)
             except Exception:  # of an unusual object, or one that another thread is changing
                 marks[name] = _UNKNOWN
     return marks
@@ -35,19 +38,21 @@ def find_changed(before: Marks, after: Marks) -> str | None:
     return next((name for name in changed if _UNKNOWN not in (before.get(name), after[name])), None)
 
 
-def _mark(value: Any, depth: int) -> object:
+def _mark(value: Any, depth: int, ignored: Container[int]) -> object:
     if value is None or isinstance(value, int | str):
         return value
     if isinstance(value, float):
         return value.hex()  # NaN equals itself then
+    if id(value) in ignored:
+        return id(value)
     if isinstance(value, dict | list | tuple | set | deque):
         items = islice(dict.values(value) if isinstance(value, dict) else value, _ITEMS if depth else 0)
-        return len(value), [_mark(item, depth - 1) for item in items]
+        return len(value), [_mark(item, depth - 1, ignored) for item in items]
     if type(value).__module__ == "numpy" and value.dtype.kind in "biuf":
         return value.flat[:_ITEMS].tobytes()
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(value, torch.Tensor):
         return repr(value.detach().flatten()[:_ITEMS].tolist())
     if torch is not None and isinstance(value, torch.nn.Module):
-        return _mark([each for each in value.parameters() if each.requires_grad][-2:], 1)
+        return _mark([each for each in value.parameters() if each.requires_grad][-2:], 1, ignored)
     return id(value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
@@ -14,6 +15,7 @@ from anyio import from_thread
 
 from rolecall.core.errors import DeadlineExceeded, LifecycleError
 from rolecall.core.ids import RoleId
+from rolecall.core.scalars import python_number
 
 try:
     from sniffio import current_async_library_cvar as _library
@@ -212,25 +214,32 @@ class _Cost(float):
     """A number that keeps its unit in sums and multiples; a plain number would count as samples."""
 
     __slots__ = ()
+    __array_priority__ = 1.0  # a number of numpy on the left leaves the arithmetic to this class
 
     def _like(self, value: float) -> Self:
         return type(self)(value)
 
-    def _wrap(self, result: float) -> Self:
-        return NotImplemented if result is NotImplemented else self._like(result)
+    def _apply(self, op: Callable[[Any, Any], Any], other: Any) -> Any:
+        result = op(float(self), float(other) if isinstance(other, _Cost) else python_number(other))
+        if isinstance(other, _Cost):
+            is_sum = op in (operator.add, operator.sub)
+            if is_sum and type(other) is not type(self):
+                raise TypeError("Flops and Batches cannot be added. Call compute() for each.")
+            if not is_sum or getattr(self, "size", None) != getattr(other, "size", None):
+                return result
+        return self._like(result) if isinstance(result, float) else result
 
     def __add__(self, other: float) -> Self:
-        return self._wrap(super().__add__(other))
+        return cast(Self, self._apply(operator.add, other))
 
     def __sub__(self, other: float) -> Self:
-        return self._wrap(super().__sub__(other))
+        return cast(Self, self._apply(operator.sub, other))
 
     def __mul__(self, other: float) -> Self:
-        return self._wrap(super().__mul__(other))
+        return cast(Self, self._apply(operator.mul, other))
 
     def __truediv__(self, other: float) -> float:
-        result = super().__truediv__(other)
-        return result if isinstance(other, _Cost) else self._wrap(result)
+        return cast(float, self._apply(operator.truediv, other))
 
     __radd__, __rmul__ = __add__, __mul__
 

@@ -306,16 +306,16 @@ def _may_be_dataclass(cls: type) -> bool:
 
 def _copy_default(cls: type, name: str, declared: Option) -> Any:
     value = next((own[name] for base in cls.__mro__ if name in (own := vars(base).get(_OWN, ()))), declared).default
-    return _copy_containers(value)
+    return _copy_containers(value, 8)
 
 
-def _copy_containers(value: Any) -> Any:
-    """Return lists, dicts and sets as copies, also those within others; other objects are shared."""
-    copied = copy.copy(value) if isinstance(value, list | dict | set) else value
-    if isinstance(copied, list | dict):
-        for key in range(len(copied)) if isinstance(copied, list) else copied:
-            copied[key] = _copy_containers(copied[key])
-    return copied
+def _copy_containers(value: Any, levels: int) -> Any:
+    """Return a copy of a list, a dict or a set, and of those within plain lists and dicts; other objects are shared."""
+    if levels and type(value) is list:
+        return [_copy_containers(item, levels - 1) for item in value]
+    if levels and type(value) is dict:
+        return {key: _copy_containers(item, levels - 1) for key, item in value.items()}
+    return copy.copy(value) if isinstance(value, list | dict | set) else value
 
 
 def _describe_generated(function: Any) -> tuple[type | None, list[tuple[str, Option]]] | None:

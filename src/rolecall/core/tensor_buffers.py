@@ -323,7 +323,7 @@ def reduced(dtype: str, arrays: Sequence[Array], function: Callable[[Array], Arr
     result = np.empty_like(arrays[0])
     for part in chunks(slice(0, result.size)):
         rows = np.stack([widen(dtype, array[part]).astype(np.float64) for array in arrays])
-        if (found := function(rows)).size != rows.shape[1]:
+        if (found := np.asarray(function(rows))).size != rows.shape[1]:
             raise CallerError("Tensors.reduce: the function must return one number for each column. Give it axis=0.")
         result[part] = narrow(dtype, found)
     return result

@@ -7,18 +7,33 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from types import CodeType, FunctionType
 
+from msgspec import Struct
+from msgspec.structs import astuple
+
 from rolecall.core.attributes import Marks, find_changed, mark_attributes
 from rolecall.core.channels import Channel
 from rolecall.core.declarations import declarations
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role, State
+from rolecall.runtime.hosting.contents import is_module
 
 
 def mark_unsaved(role: Role) -> Marks | None:
     """Return the marks of the plain attributes that a user's code names; None if it names none."""
     names = _list_unsaved(type(role))
-    return mark_attributes(role, names) if names else None
+    if not names:
+        return None
+    return mark_attributes(role, names, _list_saved(role)) if names.keys() & vars(role).keys() else {}
+
+
+def _list_saved(role: Role) -> set[int]:
+    """Return the ids of what snapshots hold: elements, the fields of the state, and the tensors of modules."""
+    declared = declarations(type(role))
+    state = None if declared.state is None else vars(role).get(declared.state.name)
+    saved = [*map(vars(role).get, declared.elements), *(astuple(state) if isinstance(state, Struct) else ())]
+    tensors = [each for part in saved if is_module(part) for each in (*part.parameters(), *part.buffers())]
+    return set(map(id, (*saved, *tensors)))
 
 
 def warn_of_unsaved(role: Role, before: Marks | None) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -272,9 +271,7 @@ def _convert_cost(samples: float, sample_flops: float) -> Flops:
 
 
 def _is_dataset(value: object) -> bool:
-    has_arrays = hasattr(type(value), "x") or "x" in getattr(value, "__dict__", ())
-    is_of_torch = isinstance(value, getattr(sys.modules.get("torch.utils.data"), "Dataset", ()))
-    return hasattr(value, "__len__") and (has_arrays or is_of_torch)
+    return hasattr(value, "__len__") and (hasattr(type(value), "x") or "x" in getattr(value, "__dict__", ()))
 
 
 def _count_flops(model: Any, data: Any) -> float:
