@@ -197,7 +197,8 @@ def _find(tree: Any, path: KeyPath) -> Any:
 
 def _over(below: Document, above: Document) -> Document:
     for key in above.locations:
-        is_section = len(key) == 1 or (key and key[-1] in ("options", "elements"))
+        # A reference to a dropped parameter is an error anyway.
+        is_section = key and key[0] != "parameters" and (len(key) == 1 or key[-1] in ("options", "elements"))
         if is_section and _find(above.tree, key) is None and isinstance(_find(below.tree, key) or None, dict):
             where = SourceMap("", above.locations).where(key)
             logger.warning("%s: it is empty, which drops the included settings. To keep them, remove it.", where)

@@ -163,6 +163,7 @@ def test_parameters_that_differ_from_the_checkpoint_are_named(tmp_path, caplog):
         {"a/b": rc.RoleSpec(Learner, {"rounds": "${rounds}"})}, parameters={"rounds": 2, "o": {"lr": 0.1}}
     )
     rc.run_sync(app, overrides=["o.lr=0.5"], checkpoints=tmp_path)
+    caplog.clear()  # no role uses o.lr, which `--set` reports
     rc.run_sync(app, overrides=["rounds=3"], resume=tmp_path)
     assert caplog.messages == ["resume: o.lr was 0.5 and is now 0.1"]
 

@@ -21,8 +21,9 @@ from torch.nn.utils.parametrize import cached
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
+from rolecall.core import notices
 from rolecall.core.randomness import PrivateRandom, must_wait, seed_process, states
-from rolecall.learn import ArrayDataset, Objective, TorchModel, notices
+from rolecall.learn import ArrayDataset, Objective, TorchModel
 from rolecall.learn.pytorch import drawing, redirecting
 
 WAIT_S = 20

@@ -13,8 +13,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import rolecall as rc
 from rolecall.architectures import fedavg
+from rolecall.core import notices
 from rolecall.errors import CallerError
-from rolecall.learn import MLP, ArrayDataset, TorchModel, notices
+from rolecall.learn import MLP, ArrayDataset, TorchModel
 from rolecall.learn.pytorch import devices
 
 RNG = np.random.default_rng(0)
