@@ -70,7 +70,7 @@ def make(roles, nodes="n[1-2]"):
 
 def test_a_new_seed_for_an_expanded_application(caplog):
     expanded = rc.expand(make({"r": rc.RoleSpec(Tuned, {"steps": "$seed"})}), seed=1)
-    rc.expand(expanded, seed=1)
+    rc.expand(rc.replace(expanded, "n*/r", lr=0.2), seed=1)
     assert not caplog.messages
     rc.expand(expanded, seed=2)
     assert "keep their values of seed 1" in caplog.text

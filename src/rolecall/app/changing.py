@@ -93,7 +93,7 @@ def with_policy(app: App, on_failure: OnFailure, roles: str | None = None, **rec
 
 def _change_roles(app: App, roles: str, change: Callable[[App, RoleId, RoleSpec], RoleSpec]) -> App:
     """Change the roles of a pattern; `change` gets the expanded application, an id, and the role as it is written."""
-    whole = expand(app, seed=0)
+    whole = expand(app, seed=None if app.is_expanded else 0)
     ids = structure.role_ids(whole)
     chosen = set(structure.matching(roles, ids, "role", app.source, ()))
     written: dict[tuple[str, str], list[RoleId]] = {}
