@@ -35,6 +35,7 @@ from rolecall.app.spec import App, KeyPath, SourceMap, with_source
 from rolecall.app.values import (
     ReferenceWithDefault,
     find_references,
+    find_value,
     is_referenced,
     list_parameters,
     plain,
@@ -140,7 +141,7 @@ def _read(path: Path, including: tuple[Path, ...], added: set[str]) -> Document:
         added |= _find_parameters(tree) - _find_parameters(below.tree)
     whole = _over(below, Document(tree, locations))
     for key, value, problem in undone:
-        if key not in locations and _find(whole.tree, key) != value:
+        if key not in locations and find_value(whole.tree, key) != value:
             logger.warning("%s. Set it in %s.", problem, path.name)
     return whole
 
@@ -178,28 +179,22 @@ def _find_undone(below: Document, above: Document, file: Path) -> Iterator[tuple
     resolve = cache(os.path.realpath)
     bases = {resolve(place.file) for place in below.locations.values()} - {resolve(file)}
     for key, place in above.locations.items():
-        is_repeated = resolve(place.file) in bases and not isinstance(_find(above.tree, key), dict)
+        is_repeated = resolve(place.file) in bases and not isinstance(find_value(above.tree, key), dict)
         if is_repeated and key in below.locations and resolve(below.locations[key].file) != resolve(place.file):
             where = SourceMap(str(file), below.locations).where(key)
             yield (
                 key,
-                _find(below.tree, key),
+                find_value(below.tree, key),
                 f"{where}: it is undone by {place.file}, which {file.name} includes again",
             )
-
-
-def _find(tree: Any, path: KeyPath) -> Any:
-    """Return the value at a path of mappings, or None."""
-    for key in path:
-        tree = tree.get(key) if isinstance(tree, dict) else None
-    return tree
 
 
 def _over(below: Document, above: Document) -> Document:
     for key in above.locations:
         # A reference to a dropped parameter is an error anyway.
         is_section = key and key[0] != "parameters" and (len(key) == 1 or key[-1] in ("options", "elements"))
-        if is_section and _find(above.tree, key) is None and isinstance(_find(below.tree, key) or None, dict):
+        is_emptied = is_section and find_value(above.tree, key) is None
+        if is_emptied and isinstance(dropped := find_value(below.tree, key), dict) and dropped:
             where = SourceMap("", above.locations).where(key)
             logger.warning("%s: it is empty, which drops the included settings. To keep them, remove it.", where)
     return Document(merged(below.tree, above.tree, ()), {**below.locations, **above.locations})

@@ -60,9 +60,15 @@ def overridden(parameters: Mapping[str, Any], overrides: Iterable[str]) -> dict[
 
 def _is_text(tree: Any, name: str) -> bool:
     """Return whether the default of a parameter is text, and not a reference to another."""
-    for key in name.split("."):
+    value = find_value(tree, name.split("."))
+    return isinstance(value, str) and "${" not in value
+
+
+def find_value(tree: Any, path: Iterable[object]) -> Any:
+    """Return the value at a path of mappings, or None."""
+    for key in path:
         tree = tree.get(key) if isinstance(tree, dict) else None
-    return isinstance(tree, str) and "${" not in tree
+    return tree
 
 
 def _copied(value: Any) -> Any:

@@ -123,6 +123,12 @@ class Layout:
         """Return each tensor as a view of the buffers."""
         return {name: buffers[at][i:j].reshape(shape) for name, (at, i, j, shape) in self.places.items()}
 
+    def list_spans(self) -> list[tuple[TensorSpec, slice]]:
+        """Return the tensors in the order of `Tensors.flat`, each with its place there."""
+        entries = [entry for dtype in self.sizes for entry in self.spec if entry.dtype == dtype]
+        ends = accumulate(entry.size for entry in entries)
+        return [(entry, slice(end - entry.size, end)) for entry, end in zip(entries, ends, strict=True)]
+
     def only(self, parts: tuple[Part, ...]) -> Layout:
         """Return the layout of the tensors of these parts alone; this one where that is all."""
         return self._choice(parts)[0]

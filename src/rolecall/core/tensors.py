@@ -116,11 +116,12 @@ class Tensors(Mapping[str, Array]):
     _finite: bool | None
 
     def __init__(self, arrays: Mapping[str, Any], parts: Mapping[str, Part] | None = None) -> None:
-        sources = {_name(name): to_array(name, value) for name, value in arrays.items()}
         given = parts or {}
         if isinstance(arrays, Tensors):  # whose views show neither bfloat16 nor the parts
             sources = {entry.name: (entry.dtype, arrays[entry.name]) for entry in arrays.spec}
             given = {entry.name: entry.part for entry in arrays.spec} | dict(given)
+        else:
+            sources = {_name(name): to_array(name, value) for name, value in arrays.items()}
         if unknown := next((name for name in given if name not in sources), None):
             raise CallerError(f"Tensors: parts names {unknown!r}, which is not a tensor.{nearest(unknown, sources)}")
         spec = (TensorSpec(n, dtype, a.shape, given.get(n, "trained")) for n, (dtype, a) in sources.items())
@@ -231,7 +232,7 @@ class Tensors(Mapping[str, Array]):
             raise CallerError(f"{where}: there is nothing to {purpose}. Give at least one Tensors.")
         first = _require_tensors(items[0], where)
         for item in items[1:]:
-            first._require_equal_spec(_require_tensors(item, where), where)
+            first._require_equal_spec(item, where)
         return items
 
     # ------------------------------------------------------------------------------------------ reading
@@ -461,9 +462,7 @@ class Tensors(Mapping[str, Array]):
         check_compatible(spec, self.spec, where)
 
     def _require_equal_spec(self, other: Tensors, where: str) -> None:
-        if not isinstance(other, Tensors):
-            raise WrongType(where, "Tensors", type(other).__name__)
-        if other._layout is not self._layout:
+        if _require_tensors(other, where)._layout is not self._layout:
             other.require_spec(self.spec, where)
 
     # ------------------------------------------------------------------------------------------ a value

@@ -30,7 +30,7 @@ class VectorPlan:
         self.frozen = tuple(entry for entry in spec if entry.part == "frozen")
         dtypes = list(layout_of(self.trained).sizes)
         self.dtype: np.dtype[Any] = np.dtype(np.float64 if "float64" in dtypes else np.float32)
-        layers = [entry for dtype in dtypes for entry in self.trained if entry.dtype == dtype]
+        layers = [entry for entry, _ in layout_of(self.trained).list_spans()]
         self._layers = tuple(msgspec.structs.replace(entry, dtype=self.dtype.name) for entry in layers)
         self.layer_sizes = [entry.size for entry in layers]
         self.size = sum(self.layer_sizes)

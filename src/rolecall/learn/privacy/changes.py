@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from itertools import accumulate
 from typing import Final
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rolecall.core.tensor_buffers import Part, Spec, TensorSpec, layout_of
+from rolecall.core.tensor_buffers import Part, Spec
 from rolecall.core.tensors import Tensors
 
 AVERAGED: Final[tuple[Part, ...]] = ("trained", "statistics")
@@ -56,13 +55,6 @@ def compute_change(after: Tensors, before: Tensors, parts: tuple[Part, ...] = AV
     """Return `after - before` for these parts of a model."""
     after = after.of_spec(before.spec, "the trained model")
     return np.subtract(after.only(*parts).flat, before.only(*parts).flat, dtype=np.float64)
-
-
-def list_spans(spec: Spec) -> list[tuple[TensorSpec, slice]]:
-    """Return each tensor of a spec with its place in `Tensors.flat`."""
-    entries = [entry for dtype in layout_of(spec).sizes for entry in spec if entry.dtype == dtype]
-    ends = accumulate(entry.size for entry in entries)
-    return [(entry, slice(end - entry.size, end)) for entry, end in zip(entries, ends, strict=True)]
 
 
 def apply_change(params: Tensors, change: npt.NDArray[np.float64], parts: tuple[Part, ...] = AVERAGED) -> Tensors:

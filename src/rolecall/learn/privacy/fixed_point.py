@@ -8,8 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from rolecall.core.errors import RolecallError
-from rolecall.core.tensor_buffers import Array, Spec, TensorSpec
-from rolecall.learn.privacy.changes import list_spans
+from rolecall.core.tensor_buffers import Array, Spec, TensorSpec, layout_of
 
 
 class FixedPointOverflow(RolecallError):
@@ -40,7 +39,8 @@ class FixedPoint:
         (np.trunc if truncate else np.rint)(scaled, out=scaled)
         limit = (2 ** (self.bits - 1) - 1) // summands
         if not float(np.maximum(scaled.max(initial=0), -scaled.min(initial=0))) <= limit:
-            entry = next((entry for entry, span in list_spans(spec) if not (abs(scaled[span]) <= limit).all()), None)
+            spans = layout_of(spec).list_spans()
+            entry = next((entry for entry, span in spans if not (abs(scaled[span]) <= limit).all()), None)
             raise self._describe_overflow(entry, limit * self.step, summands)
         return scaled.astype(f"int{self.bits}").view(self.dtype)
 

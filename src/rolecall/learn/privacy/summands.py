@@ -15,7 +15,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import WeightedMean, Weighting
 from rolecall.learn.metrics import numbers
 from rolecall.learn.model import Update
-from rolecall.learn.privacy.changes import AVERAGED, apply_change, compute_change, freeze_buffers, list_spans
+from rolecall.learn.privacy.changes import AVERAGED, apply_change, compute_change, freeze_buffers
 from rolecall.learn.privacy.fixed_point import FixedPoint
 from rolecall.learn.privacy.mechanisms import clip_change
 from rolecall.learn.privacy.score_sums import DIGITS, LARGEST, to_digits, to_floats
@@ -82,7 +82,7 @@ class SummandFormat(msgspec.Struct, frozen=True):
 
     def is_resolved(self, total: UpdateSum, params: Tensors) -> bool:
         """Return whether the summed change of any trained value stands out from the errors of rounding."""
-        spans = list_spans(_only(self._get_origin(params), AVERAGED))
+        spans = layout_of(self._get_origin(params).spec).only(AVERAGED).list_spans()
         trained = [total.change[span] for entry, span in spans if entry.part == "trained"] or [total.change]
         return any(abs(each).max(initial=0) > 4 * self.fixed_point.step * math.sqrt(total.clients) for each in trained)
 

@@ -41,15 +41,14 @@ class Full:
     def share(
         self, params: Tensors, state: SharingState, round: int, rng: np.random.Generator
     ) -> tuple[Encoded, SharingState]:
-        model = params.only(*_SENT)
         if self.codec is None:
-            return pack_exactly("model", model), state
-        trained = model.only("trained")
-        key = "codec" if trained is model else "codec of trained"  # in earlier checkpoints it got the statistics too
+            return pack_exactly("model", params.only(*_SENT)), state
+        trained, exact = params.only("trained"), params.only(*_EXACT)
+        key = "codec of trained" if exact else "codec"  # in earlier checkpoints it got the statistics too
         encoded, kept = encode_update(self.codec, trained, state.get(key), rng)
         plan = plan_of(trained.spec)
         error = plan.vector(trained) - plan.vector(self.codec.decode(encoded, trained))
-        encoded |= pack_exactly("statistics", model.only(*_EXACT))
+        encoded |= pack_exactly("statistics", exact)
         return encoded, {"error": hold(error)} | ({} if kept is None else {key: kept})
 
     def decode(self, encoded: Encoded, like: Tensors) -> Tensors:
