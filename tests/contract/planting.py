@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rolecall.runtime.hosting.group_calls import LocalGroupCall
+from rolecall.runtime.hosting.group_calls import Gathering
 from rolecall.runtime.messaging.invocation import Invocation
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.remote.server import PeerRequestServer
@@ -57,10 +57,10 @@ def unbounded_mailbox(monkeypatch: pytest.MonkeyPatch) -> None:
 def order_of_arrival(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give the answers of a group in the order in which they came."""
 
-    def ordered(call: LocalGroupCall[Any], by_role: Mapping[Any, Any]) -> dict[Any, Any]:
+    def ordered(call: Gathering[Any], by_role: Mapping[Any, Any]) -> dict[Any, Any]:
         return dict(by_role)
 
-    monkeypatch.setattr(LocalGroupCall, "_ordered", ordered)
+    monkeypatch.setattr(Gathering, "_ordered", ordered)
 
 
 PLANTS: Mapping[str, Callable[[pytest.MonkeyPatch], None]] = {

@@ -292,7 +292,7 @@ class LinkedNodes(ConductorApi):
         group = self.agents.only(calls).within(
             quorum=0 if failures is not None else 1.0, deadline_s=deadline_s, wait_for_transfers=deadline_s is not None
         )
-        called = cast(LocalGroupCall[T], group.call_each(calls.__getitem__))
+        called = cast(LocalGroupCall[T], group.call_each(calls.__getitem__)).begin()
         try:
             async for agent, answer in called.as_completed():
                 yield self._nodes[agent], answer

@@ -63,14 +63,30 @@ class LateAnswers:
 
 
 class LocalGroupCall(GroupCall[T], Generic[T]):
-    """One use of `group.call(...)` or `group.call_each(...)`; a further use is made by a new object."""
+    """What `group.call(...)` and `group.call_each(...)` return. Each use has its own answers and deadline."""
+
+    def __init__(self, begin: Callable[[], Gathering[T]]) -> None:
+        self.begin = begin
+
+    def __await__(self) -> Generator[Any, Any, Replies[T]]:
+        return self.begin().gather().__await__()
+
+    def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
+        return self.begin().as_completed()
+
+    async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
+        return await self.begin().fold(function)
+
+
+class Gathering(Generic[T]):
+    """One use of a group call: sends the calls, and collects the answers and failures."""
 
     def __init__(
         self, host: LocalRole, attribute: str, role_class: type, calls: Mapping[RoleId, Bound[Any, T]], within: Within,
         late: LateAnswers,
     ) -> None:  # fmt: skip
         self._host, self._calls, self._within, self._late = host, calls, within, late
-        self._declared, self._is_used = declarations(role_class), False
+        self._declared = declarations(role_class)
         self._pending: dict[Invocation, RoleId] = {}
         self._arrived: deque[Invocation] = deque()
         self._news: asyncio.Future[None] | None = None
@@ -81,30 +97,15 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         self._attribute, self._names = attribute, sorted({bound.name for bound in calls.values()})
         self._channel = f"{attribute}.{'/'.join(self._names) or '?'}"
 
-    def __await__(self) -> Generator[Any, Any, Replies[T]]:
-        return self._claim()._gather().__await__()
-
-    def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
-        return self._claim()._yield_answers()
-
-    async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
-        return await self._claim()._fold(function)
-
-    def _claim(self) -> LocalGroupCall[T]:
-        """Return the object for the next use, which must not see the answers and the deadline of an earlier one."""
-        if self._is_used:
-            role_class = self._declared.role_class
-            return LocalGroupCall(self._host, self._attribute, role_class, self._calls, self._within, self._late)
-        self._is_used = True
-        return self
-
-    async def _yield_answers(self) -> AsyncIterator[tuple[RoleId, T]]:
+    async def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
+        """Yield the answers in the order of arrival."""
         async with aclosing(self._outcomes()) as outcomes:
             async for role in outcomes:
                 if role in self.answers:
                     yield role, self.answers[role]
 
-    async def _fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
+    async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
+        """Pass the answers to `function` in the order of the group."""
         folded: dict[RoleId, V] = {}
         waiting = deque(self._calls)
 
@@ -138,7 +139,8 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         await yield_to_deadline(effective_deadline(self._host.node.loop))
         self._require_quorum()
 
-    async def _gather(self) -> Replies[T]:
+    async def gather(self) -> Replies[T]:
+        """Return all answers, with the late ones of earlier calls."""
         async for _ in self._outcomes():
             pass
         late: dict[RoleId, T] = {}

@@ -45,7 +45,7 @@ from rolecall.runtime.hosting.elements import (
     save_elements,
 )
 from rolecall.runtime.hosting.fast_forward import RestoredElements, record_restored, warn_of_fast_forward
-from rolecall.runtime.hosting.group_calls import LateAnswers, LocalGroupCall
+from rolecall.runtime.hosting.group_calls import Gathering, LateAnswers, LocalGroupCall
 from rolecall.runtime.hosting.relationships import Relations
 from rolecall.runtime.hosting.restoring import Restoration, may_prepare_elements
 from rolecall.runtime.hosting.run_cache import ClosedRole
@@ -522,7 +522,8 @@ class RoleInstance(ElementOwner):
         return self.group(attribute)
 
     def group_call(self, attribute: str, calls: Mapping[RoleId, Bound[Any, Any]], within: Within) -> GroupCall[Any]:
-        return LocalGroupCall(self, attribute, self.relations.role_class(attribute), calls, within, self.late)
+        role_class = self.relations.role_class(attribute)
+        return LocalGroupCall(lambda: Gathering(self, attribute, role_class, calls, within, self.late))
 
     def subscribe(
         self, attribute: str, ids: tuple[RoleId, ...], topic: Topic[Any], where: Mapping[str, Any],
