@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import operator
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -173,11 +174,17 @@ def note_cut(channel: str) -> None:
 T = TypeVar("T")
 
 
+IS_CANCELLED: ContextVar[Callable[[], bool]] = ContextVar("rolecall_is_cancelled", default=bool)
+"""In a function given to `compute`: tells whether asyncio has cancelled the task that waits for it."""
+
+
 def stop_if_cancelled() -> None:
     """Stop this worker thread if its caller was cancelled; outside a worker thread, do nothing.
 
     Call it between batches, since a thread cannot be interrupted from outside.
     """
+    if IS_CANCELLED.get()():
+        raise asyncio.CancelledError
     try:
         from_thread.check_cancelled()
     except RuntimeError:  # not a worker thread of anyio

@@ -17,7 +17,7 @@ from rolecall.core.channels import Bound
 from rolecall.core.context import CURRENT, Priority, prioritized
 from rolecall.core.declarations import declarations
 from rolecall.core.endpoints import GroupCall, Replies
-from rolecall.core.errors import CallerError, DeadlineExceeded, QuorumMissed, RolecallError, RoleLost
+from rolecall.core.errors import CallerError, DeadlineExceeded, LifecycleError, QuorumMissed, RolecallError, RoleLost
 from rolecall.core.groups import Within
 from rolecall.core.ids import RoleId
 from rolecall.runtime.hosting.waits import OpenWait
@@ -72,10 +72,30 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
         return self.begin().gather().__await__()
 
     def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
-        return self.begin().as_completed()
+        return _Completed(self.begin())
 
     async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
         return await self.begin().fold(function)
+
+
+class _Completed(AsyncIterator[tuple[RoleId, T]]):
+    """The answers of a group call as they arrive. A bare generator would seem complete after a cancellation."""
+
+    def __init__(self, gathering: Gathering[T]) -> None:
+        self._answers, self._channel, self._was_cancelled = gathering.as_completed(), gathering.channel, False
+
+    async def __anext__(self) -> tuple[RoleId, T]:
+        if self._was_cancelled:
+            cure = "To limit the time, use within(deadline_s=...) on the group"
+            raise LifecycleError(f"{self._channel}: the call was cancelled with the wait for its next answer. {cure}.")
+        try:
+            return await anext(self._answers)
+        except asyncio.CancelledError:
+            self._was_cancelled = True
+            raise
+
+    async def aclose(self) -> None:
+        await self._answers.aclose()
 
 
 class Gathering(Generic[T]):
@@ -95,9 +115,9 @@ class Gathering(Generic[T]):
         self._answered = 0  # `fold` takes answers out
         self.failures: dict[RoleId, Exception] = {}
         self._attribute, self._names = attribute, sorted({bound.name for bound in calls.values()})
-        self._channel = f"{attribute}.{'/'.join(self._names) or '?'}"
+        self.channel = f"{attribute}.{'/'.join(self._names) or '?'}"
 
-    async def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
+    async def as_completed(self) -> AsyncGenerator[tuple[RoleId, T]]:
         """Yield the answers in the order of arrival."""
         async with aclosing(self._outcomes()) as outcomes:
             async for role in outcomes:
@@ -156,7 +176,7 @@ class Gathering(Generic[T]):
     def _send(self) -> None:
         least = self._within.least(len(self._calls))
         if least > len(self._calls):
-            raise QuorumMissed(f"{self._host.id}: {self._channel}", least, 0, {})
+            raise QuorumMissed(f"{self._host.id}: {self.channel}", least, 0, {})
         deadline = effective_deadline(self._host.node.loop)
         if self._within.deadline_s is not None:
             self._end = self._began + self._within.deadline_s
@@ -198,7 +218,7 @@ class Gathering(Generic[T]):
     def _record_wait(self) -> AbstractContextManager[None]:
         if self._host.id.name in (NATIVE, "conductor"):  # the engine reports on its own calls
             return nullcontext()
-        return OpenWait(self._host, self._channel, self._find_round, self._pending.values, self._end)
+        return OpenWait(self._host, self.channel, self._find_round, self._pending.values, self._end)
 
     def _find_round(self) -> int | None:
         """Return the round of the calls, if their channel has an argument `round`, or a `job` with one."""
@@ -295,7 +315,7 @@ class Gathering(Generic[T]):
         if future.cancelled():
             return
         if (error := future.exception()) is not None:
-            self._host.node.dead_letter("late answer", role, self._channel, error)
+            self._host.node.dead_letter("late answer", role, self.channel, error)
         elif keep:
             self._late.keep(f"{self._attribute}.{self._calls[role].name}", {role: future.result()})
 
@@ -303,5 +323,5 @@ class Gathering(Generic[T]):
         least = self._within.least(len(self._calls))
         if self._answered < least:
             failures = self._ordered(self.failures)
-            error = QuorumMissed(f"{self._host.id}: {self._channel}", least, self._answered, failures)
+            error = QuorumMissed(f"{self._host.id}: {self.channel}", least, self._answered, failures)
             raise error from next(iter(failures.values()), None)

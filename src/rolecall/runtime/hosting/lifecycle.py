@@ -23,6 +23,7 @@ from rolecall.core.records import Status, StatusChange
 from rolecall.core.role import Role
 from rolecall.runtime.hosting.context import NodeContext
 from rolecall.runtime.hosting.lazy_event import LazyEvent
+from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.failures import failure_of
 from rolecall.runtime.messaging.invocation import CANCEL_WAIT_S, ENDED, RUNNING, Invocation, soon
 from rolecall.runtime.messaging.mailbox import Mailbox
@@ -215,6 +216,12 @@ class RoleLifecycle(ABC):
         self._end.set()
         for scope in self.scopes if self.is_light else ():
             scope.cancel()
+
+    def stop_if_replaced(self) -> None:
+        """Cancel a task that code of the role has made, if the role has failed or moved: a successor has its id."""
+        has_failed = self.status is Status.FAILED and not self._spawned  # its own tasks may still clean up
+        if (has_failed or (self.status is Status.MOVED and self.cleared.is_set())) and self.id.name != NATIVE:
+            raise asyncio.CancelledError(f"{self.id} has ended here: {self.why_lost}")
 
     def abandon_threads(self) -> None:
         """Stop waiting for the threads of a role that has ended: asyncio's own cancellation passes anyio's shields."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import inspect
 import logging
@@ -31,6 +32,7 @@ from rolecall.core.signatures import Signature
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.topics import Topic
 from rolecall.runtime.hosting.baselines import Baseline
+from rolecall.runtime.hosting.cancellable import Cancellable
 from rolecall.runtime.hosting.context import NodeContext
 from rolecall.runtime.hosting.elements import (
     ElementOwner,
@@ -46,6 +48,7 @@ from rolecall.runtime.hosting.elements import (
 )
 from rolecall.runtime.hosting.fast_forward import RestoredElements, record_restored, warn_of_fast_forward
 from rolecall.runtime.hosting.group_calls import Gathering, LateAnswers, LocalGroupCall
+from rolecall.runtime.hosting.lifecycle import ABANDON_S
 from rolecall.runtime.hosting.relationships import Relations
 from rolecall.runtime.hosting.restoring import Restoration, may_prepare_elements
 from rolecall.runtime.hosting.run_cache import ClosedRole
@@ -472,6 +475,7 @@ class RoleInstance(ElementOwner):
 
     async def group_put(self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any) -> None:
         """Put a message into the inbox of several roles."""
+        self.stop_if_replaced()
         inbox = declarations(self.relations.role_class(attribute)).inboxes[name]
         lost: list[RolecallError] = []
         waiting = []
@@ -552,7 +556,14 @@ class RoleInstance(ElementOwner):
         if inspect.iscoroutinefunction(function):
             raise CallerError(f"{where}: it is a coroutine function, which needs no thread. Await it instead.")
         self.node.computations += 1
-        return await self.node.computing.run(self.id, contained(function, where), args, cost)
+        call = Cancellable(contained(function, where))
+        try:
+            return await self.node.computing.run(self.id, call, args, cost)
+        except asyncio.CancelledError:
+            if not await call.cancel(ABANDON_S, self._is_ending) and not self._is_ending():
+                cure = "Call rolecall.learn.stop_if_cancelled() in it, between batches"
+                self.logger.warning("%s still runs %g s after it was cancelled. %s.", where, ABANDON_S, cure)
+            raise
 
     def draw(self, purpose: str, step: int | None) -> np.random.Generator:
         if step is None:
@@ -567,6 +578,7 @@ class RoleInstance(ElementOwner):
         self.node.on_loop(self.node.spawn, self.stop, f"stop {self.id}")
 
     def record(self, values: dict[str, MetricValue]) -> None:
+        self.stop_if_replaced()
         if self.node.round_watcher is not None:
             self.node.on_loop(self.node.round_watcher.on_metric, self, values)
         self.node.on_loop(self.node.observe, Metric(self.node.time_s, self.id, values))

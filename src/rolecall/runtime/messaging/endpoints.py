@@ -66,6 +66,8 @@ def request(
 
     Messages with the same arguments have the same key in `shared`, under which the encoded arguments are kept.
     """
+    if not host.takes_work:
+        host.stop_if_replaced()
     target.signature.check(args, kwargs)
     if host.check_call is not None:
         host.check_call(target.role, target.signature)
@@ -360,6 +362,7 @@ class InboxProxy(InboxEnd[T], Generic[T]):
         self._host, self._role, self._inbox, self.name = host, role, inbox, inbox.name
 
     async def put(self, item: T, /) -> None:
+        self._host.stop_if_replaced()
         target = self._host.node.directory.inbox(self._role, self._inbox)
         if (admission := target.offer(self._host.id, item)) is not None:
             await admitted([admission])

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeGuard, TypeVar
 from rolecall.core import errors
 from rolecall.core.disclosure import disclose, is_disclosed, withhold_message
 from rolecall.core.error_kinds import describe_causes
+from rolecall.core.scalars import python_number
 from rolecall.core.site_policy import get_site_policy
 from rolecall.wire.link.frames import WireError, fitting_error
 
@@ -183,6 +184,7 @@ def _facts(error: BaseException, message: str) -> Mapping[str, Any]:
         reduced: Any = error.__reduce__()  # which has what OSError and ImportError keep elsewhere
         args, state = reduced[1], reduced[2] if len(reduced) > 2 else {}
         facts = {name: value for name, value in state.items() if not name.startswith("_")}
+    facts = {name: python_number(value) for name, value in facts.items()}
     if len(args) == 1 and type(args[0]) is str and args[0] == message:
         return facts
     return {**facts, _ARGS: args}

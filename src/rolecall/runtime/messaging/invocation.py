@@ -78,6 +78,9 @@ class RoleServices(Protocol):
     def spawn(self, function: Callable[[], Coroutine[Any, Any, Any]], name: str) -> None:
         """Start a task that ends with the role."""
 
+    def stop_if_replaced(self) -> None:
+        """Cancel the calling task if the role has failed or moved."""
+
     def admits(self, parent: Handling | None) -> bool:
         """Return whether a message with this chain of calls may be handled now."""
 

@@ -196,6 +196,7 @@ class LocalTopic(TopicEnd[T], Generic[T]):
                 find().attach(sink, condition)
 
     async def emit(self, item: T, /) -> None:
+        self._instance.stop_if_replaced()
         if not fits(item, self._accepted):
             where = f"{self._instance.id}.{self.name}: event"
             raise errors.WrongType(where, type_name(self._topic.type), type_name(type(item)))
