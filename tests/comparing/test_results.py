@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+import msgspec
 import pytest
 
 from rolecall.comparing import ComparedRun, Comparison, Point
@@ -104,3 +105,25 @@ def test_without_matplotlib_it_says_what_to_install(tmp_path, monkeypatch):
         monkeypatch.setitem(sys.modules, name, None)
     with pytest.raises(MissingDependency, match=r"pip install 'rolecall\[plots\]'"):
         SWEEP.plot(tmp_path / "comparison.png")
+
+
+def test_runs_that_stopped_at_the_target_are_ranked_by_their_overshoot_only_with_a_warning(caplog):
+    stopped = Comparison([run("a", 0, [0.81], lr=0.1), run("a", 0, [0.1, 0.2, 0.95], lr=0.3)], target=0.8)
+    assert stopped.best("samples").runs[0].name == "a lr=0.1" and SWEEP.best().runs
+    assert not caplog.text
+    stopped.best()
+    assert "'a' end where they reach the target" in caplog.text
+
+
+def test_result_files_with_one_name_and_other_settings_are_not_averaged(tmp_path):
+    def write(seed, lr):
+        spec = {"label": "a", "architecture": "fedavg", "seed": seed, "work": {"lr": lr}}
+        content = {"spec": spec, "measured": {"points": run("a", seed, [0.5]).points, "models": 1, "wall_s": 1.0}}
+        (tmp_path / f"a-seed{seed}-0.json").write_bytes(msgspec.json.encode(content))
+
+    write(0, 0.1)
+    write(1, 0.1)
+    assert Comparison.load(tmp_path).summary()[0]["runs"] == 2
+    write(2, 0.3)
+    with pytest.raises(DataError, match="several comparisons"):
+        Comparison.load(tmp_path)

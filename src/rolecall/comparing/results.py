@@ -6,6 +6,7 @@ import csv
 import io
 import logging
 import math
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from numbers import Number
 from pathlib import Path
@@ -143,6 +144,9 @@ class Comparison:
         if by in COSTS and target is None:
             raise CallerError(f"Comparison.best: by={by!r} is the cost to a target {self.main_metric}. Give target=.")
 
+        if by not in COSTS:
+            self._warn_of_stopped()
+
         def rank(row: dict[str, Any]) -> tuple[float, ...]:
             return row["failed"], *(math.inf if row[one.name] is None else -one.score(row[one.name]) for one in order)
 
@@ -150,6 +154,17 @@ class Comparison:
         for row in sorted(self.summary(target), key=rank):
             winners.setdefault(row["contender"], row["name"])
         return Comparison((run for run in self.runs if winners[run.contender] == run.name), target)
+
+    def _warn_of_stopped(self) -> None:
+        """Warn of a sweep whose runs end at the target: their last values only tell how far they overshot it."""
+        reached = [(run, run.reach(self.target)) for run in self.runs if self.target is not None]
+        if any(point is not None and point is not run.points[-1] for run, point in reached):
+            return
+        stopped = {run.name: run.contender for run, point in reached if point is not None}
+        for contender, count in Counter(stopped.values()).items():
+            if count > 1:
+                problem = f"the runs of {contender!r} end where they reach the target, so their last values say little"
+                logging.getLogger(__name__).warning("Comparison.best: %s. Choose by 'samples' or 'time_s'.", problem)
 
     def curve(self, name: str, over: str = "samples", metric: str | None = None) -> list[tuple[float, float]]:
         """Return the mean over the seeds of a metric or the main one, over `round`, `samples`, `time_s` or `bytes`.

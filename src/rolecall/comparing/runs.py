@@ -89,6 +89,9 @@ class _StoredSpec(msgspec.Struct):
     contender: str | None = None
     unprotected: tuple[str, ...] = ()
     main_metric: str | None = None
+    overrides: Any = None
+    work: Any = None
+    amount: Any = None
 
 
 class _StoredRun(msgspec.Struct):
@@ -109,16 +112,19 @@ def read_json(path: Path, kind: type[T], what: str, hint: str) -> T:
 
 def read_runs(directory: Path) -> list[ComparedRun]:
     """Return the runs in the result files of `rolecall compare`; raise `DataError` unless they are one comparison."""
-    runs = []
+    runs, is_mixed = [], False
+    settings: dict[str, object] = {}
     for path in sorted(directory.glob("*-seed*-*.json")):
         stored = read_json(path, _StoredRun, "a result file", "Remove it")
         spec, measured = stored.spec, stored.measured
+        own = (spec.overrides, spec.work, spec.amount)
+        is_mixed |= settings.setdefault(spec.label, own) != own
         names: dict[str, Any] = {"name": spec.label, "contender": spec.contender or spec.architecture}
         names |= {"seed": spec.seed, "main_metric": spec.main_metric}
         runs.append(ComparedRun(**names, points=measured.points, wall_s=measured.wall_s, unprotected=spec.unprotected))
     if not runs:
         raise DataError(directory, "there are no results of rolecall compare in it")
-    if len({(run.name, run.seed) for run in runs}) < len(runs):
+    if is_mixed or len({(run.name, run.seed) for run in runs}) < len(runs):
         hint = "Move the files of each comparison into a directory of their own"
         raise DataError(directory, "it holds the results of several comparisons", hint=hint)
     return runs

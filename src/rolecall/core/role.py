@@ -17,6 +17,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.options import Configurable
 from rolecall.core.randomness import generator, seed_for
 from rolecall.core.records import Loggable, MetricValue, metric_value
+from rolecall.core.scores import cast_known
 
 if TYPE_CHECKING:
     import numpy as np
@@ -179,7 +180,7 @@ class Role(Configurable, metaclass=ABCMeta):
 
     def _metric(self, name: str, value: Loggable) -> MetricValue:
         try:
-            return metric_value(value)
+            return cast_known(name, metric_value(value))
         except TypeError as error:
             where = f"{self.id}: self.log({name}=...)"
             raise WrongType(where, "a number, text, or true or false", str(error)) from None

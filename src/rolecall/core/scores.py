@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from statistics import fmean
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from rolecall.core.errors import ConfigError, nearest
+
+T = TypeVar("T")
 
 SCORED_METRICS: Final = ("personal_accuracy", "accuracy", "client_accuracy", "personal_loss", "loss", "client_loss")
 """Unless the user names a main metric, it is the first of these that is logged.
@@ -58,6 +60,13 @@ def suggest_metric(name: str, known: Collection[str]) -> str:
     return f"{advice} The metrics are {', '.join(sorted(known))}".lstrip()
 
 
+def cast_known(name: str, value: T) -> T | float:
+    """Return a metric that rolecall itself reads with the type that it looks for, if the number stays the same."""
+    if name in ("round", "trained") and isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
+        return int(value)
+    return float(value) if name == "epsilon" and type(value) is int else value
+
+
 def group_of(role: str, values: Mapping[str, object]) -> str:
     """Return the name under which a role's metrics are averaged with those of other roles."""
     return str(role) if values.get(RUN_MODEL) else role.rpartition("/")[2]
@@ -74,7 +83,10 @@ def weight_of(name: str, values: Mapping[str, object]) -> float:
 
 def average_metric(name: str, logged: Collection[Mapping[str, Any]]) -> float:
     """Return the mean of a metric over what several roles have logged."""
-    return fmean([values[name] for values in logged], [weight_of(name, values) for values in logged])
+    numbers = [values[name] for values in logged]
+    if not all(map(math.isfinite, numbers)):  # `fmean` refuses infinities of both signs
+        return float(sum(numbers))
+    return fmean(numbers, [weight_of(name, values) for values in logged])
 
 
 class MainMetric(NamedTuple):

@@ -129,7 +129,8 @@ class History(msgspec.Struct, kw_only=True):
             over: the x axis: a metric such as `round`; or, unless they were logged with it, `time_s`, `samples` or
                 `bytes` as in `records`. With several roles, a round is then placed where the last of them logged it.
             role: the roles to use, as a pattern: `client3/trainer`, or `client*/trainer` for the mean of all. If roles
-                of several names log the metric, the default is the name with the fewest roles, such as `coordinator`.
+                of several names log the metric, the default is the name with the fewest roles, such as `coordinator`,
+                and among equally few, that of `App.model`.
 
         Raises:
             CallerError: one of the two was never logged, or is text; the message lists the numeric metrics.
@@ -209,7 +210,11 @@ class History(msgspec.Struct, kw_only=True):
         kinds: dict[str, set[str]] = {}
         for metric in found:
             kinds.setdefault(group_of(metric.role, metric.values), set()).add(metric.role)
-        rarest = min(kinds, key=lambda kind: 0 if "/" in kind else len(kinds[kind]), default=None)  # the model first
+
+        def place(kind: str) -> tuple[int, bool]:
+            return 0 if "/" in kind else len(kinds[kind]), self.app.model not in kinds[kind]  # the model first
+
+        rarest = min(kinds, key=place, default=None)
         return [m for m in found if group_of(m.role, m.values) == rarest]
 
     def _repr_html_(self) -> str:
@@ -217,7 +222,10 @@ class History(msgspec.Struct, kw_only=True):
         from rolecall.observe.notebook import render_history
 
         return render_history(
-            f"{self.app.name}: {self.status} after {self.wall_s:.1f} s", self.metrics, find_metric_name(self.app)
+            f"{self.app.name}: {self.status} after {self.wall_s:.1f} s",
+            self.metrics,
+            find_metric_name(self.app),
+            self.app.model,
         )
 
     def __repr__(self) -> str:

@@ -42,7 +42,7 @@ class Recording:
         self.failed_history: History | None = None
         self.write_error: Exception | None = None
         """Why records are missing. The directory then gets no summary, which would mark it as complete."""
-        self._info, self._notify, self._series = info, notify, Series(named=info.main_metric)
+        self._info, self._notify, self._series = info, notify, Series((), info.main_metric, info.model_role)
 
     def begin(self, app: App, options: RunOptions, resumed: Checkpoint | None) -> None:
         """Write the application, the options, and the checkpoint that the run resumes from."""
@@ -98,7 +98,7 @@ class Recording:
     def _replace_metrics(self, history: History) -> None:
         """Write the metrics anew, since a restarted conductor or role may have repeated rounds differently."""
         self.directory.replace_metrics(history.metrics)
-        self._series = Series(history.metrics, self._info.main_metric)
+        self._series = Series(history.metrics, self._info.main_metric, self._info.model_role)
 
     def _save_best(self, history: History) -> None:
         """Write the best model and the preprocessing of a run without checkpoints."""

@@ -3,7 +3,8 @@
 The *primary metric* is the run's main metric, as `core.scores` chooses it. If roles of several kinds log it
 (a coordinator the accuracy of the global model, every trainer that of its own), the curve is that of the kind with the
 fewest members; if several roles of that kind log it for the same round (the peers of gossip learning), their mean,
-which is NaN if any of them is. A role that marks its scores as those of the run's model comes first.
+which is NaN if any of them is. A role that marks its scores as those of the run's model comes first, and among
+kinds of one size, that of the role `App.model`.
 """
 
 from __future__ import annotations
@@ -46,18 +47,30 @@ class _Track:
     """
 
     def __init__(self, clock: str) -> None:
-        self.clock = clock
-        self.roles: set[RoleId] = set()
-        self.sums: dict[float, tuple[float, float]] = {}
+        self.roles: dict[RoleId, tuple[float | None, float, float]] = {}
+        """The last value of each role, between its round, if it has one, and its weight."""
         self.has_number = False
         """Whether anything but NaN was logged."""
+        self._ends_with_round = False
+        self._begin(clock)
+
+    def _begin(self, clock: str) -> None:
+        self.clock = clock
+        self.sums: dict[float, tuple[float, float]] = {}
         self._seen = 0
         self._stride = 1
         self._newest = 0.0
 
-    def add(self, role: RoleId, x: float, value: float, weight: float) -> None:
-        self.roles.add(role)
+    def add(self, role: RoleId, clock: str, x: float, value: float, weight: float) -> None:
         self.has_number |= not math.isnan(value)
+        self._ends_with_round = clock == "round"
+        round, before = x if clock == "round" else None, self.roles.get(role, (None,))[0]
+        if round is None or before is None or round >= before:
+            self.roles[role] = round, value, weight
+        if self.clock == "time_s" != clock:  # as after a test of the untrained model
+            self._begin(clock)
+        if clock != self.clock:
+            return
         if x not in self.sums:
             self._make_room(x)
         total, count = self.sums.get(x, (0.0, 0))
@@ -75,12 +88,20 @@ class _Track:
     def points(self) -> list[tuple[float, float]]:
         return sorted((x, total / count) for x, (total, count) in self.sums.items())
 
+    def last(self) -> float:
+        """Return the mean of the roles' last values; if these have rounds, of those in the highest round."""
+        rounds = [round for round, _, _ in self.roles.values() if round is not None and self._ends_with_round]
+        newest = max(rounds, default=None)
+        found = [(value, weight) for round, value, weight in self.roles.values() if round == newest]
+        return sum(value * weight for value, weight in found) / sum(weight for _, weight in found)
+
 
 class Series:
-    """Collects metrics, and finds the primary one; `named` is the name of the one that the user has chosen."""
+    """Collects metrics, and finds the primary one; `named` is the user's choice, and `holder` has the run's model."""
 
-    def __init__(self, metrics: Iterable[Metric] = (), named: str | None = None) -> None:
+    def __init__(self, metrics: Iterable[Metric] = (), named: str | None = None, holder: str | None = None) -> None:
         self.named: str | None = named
+        self.holder: str | None = holder
         self._tracks: dict[tuple[str, str], _Track] = {}
         self._secondary: dict[str, _Track] = {}
         for metric in metrics:
@@ -98,10 +119,9 @@ class Series:
                 track = self._tracks.setdefault((kind, name), _Track(clock))
                 if record.values.get(RUN_MODEL) is False:
                     self._secondary[name] = track
-                if track.clock == clock:
-                    track.add(record.role, x, float(value), weight_of(name, record.values))
+                track.add(record.role, clock, x, float(value), weight_of(name, record.values))
         key = self._primary_key()
-        return x if key and key[0] == kind and key[1] in record.values else None
+        return x if key and key[0] == kind and key[1] in record.values and self._tracks[key].clock == clock else None
 
     @property
     def primary(self) -> str | None:
@@ -170,22 +190,24 @@ class Series:
 
     def last(self, name: str | None = None) -> float | None:
         """Return the latest value of the primary metric or of another of `names()`; None when there is none."""
-        points = self.points(name)
-        return points[-1][1] if points else None
+        key = self._primary_key()
+        track = self._tracks.get((key[0], name or key[1])) if key else None
+        return track.last() if track else None
 
     def tested(self, measure: str) -> float | None:
         """Return the latest accuracy or loss on the test data, or else on the held-out data of clients."""
         if measure in self._secondary:
-            return self._secondary[measure].points()[-1][1]
+            return self._secondary[measure].last()
         names = self.names()
         return next((self.last(name) for name in (measure, f"client_{measure}") if name in names), None)
 
     def _primary_key(self) -> tuple[str, str] | None:
         return min((key for key, track in self._tracks.items() if track.has_number), key=self._place, default=None)
 
-    def _place(self, key: tuple[str, str]) -> tuple[int, int]:
+    def _place(self, key: tuple[str, str]) -> tuple[int, int, bool]:
         rank = rank_metric(key[1], self.named, is_secondary=self._secondary.get(key[1]) is self._tracks[key])
-        return rank, 0 if rank == UNRANKED or "/" in key[0] else len(self._tracks[key].roles)
+        roles = self._tracks[key].roles
+        return (rank, 0, False) if rank == UNRANKED or "/" in key[0] else (rank, len(roles), self.holder not in roles)
 
 
 def _is_number(value: object) -> TypeGuard[float]:

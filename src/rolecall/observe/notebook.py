@@ -21,9 +21,11 @@ MAX_COLUMNS: Final = 8
 _DPI: Final = 100
 
 
-def render_history(title: str, metrics: Iterable[Metric], main_metric: str | None = None) -> str:
+def render_history(
+    title: str, metrics: Iterable[Metric], main_metric: str | None = None, holder: str | None = None
+) -> str:
     """Return the first and last values of the main metrics of a run as a table, and their curves."""
-    series = Series(metrics, main_metric)
+    series = Series(metrics, main_metric, holder)
     names = series.names()
     if not names:
         return render_block(render_text(title), render_text("No numeric metrics were logged."))

@@ -71,7 +71,7 @@ class PlainProgress:
     def started(self, plan: RunInfo) -> None:
         """Write the name and the size of the run."""
         self.plan = plan
-        self.series.named = plan.main_metric
+        self.series.named, self.series.holder = plan.main_metric, plan.model_role
         seed = "" if plan.seed is None else f", seed {plan.seed}"
         size = f"{_count(plan.nodes, 'node')}, {_count(plan.roles, 'role')}"
         self.log(f"{plan.name}: {size}, engine {plan.engine}{seed}")

@@ -403,15 +403,17 @@ class Checkpointer:
             if taken.holder in taken.counters and self._keeps_privacy_account(taken.holder):
                 self._round = taken.counters[taken.holder]  # a round that the budget refused has begun, but is not done
             tests = [test for test in tests if test.values["round"] == self._round]
-        checkpoint = msgspec.structs.replace(taken.checkpoint, round=self._round, score=self._score(tests))
+        checkpoint = msgspec.structs.replace(
+            taken.checkpoint, round=self._round, score=self._score(tests, taken.holder)
+        )
         return taken._replace(checkpoint=checkpoint)
 
     def _keeps_privacy_account(self, role: RoleId) -> bool:
         return bool(getattr(self._run.roles[role].role_class, "keeps_privacy_account", False))
 
-    def _score(self, tests: list[Metric]) -> float | None:
+    def _score(self, tests: list[Metric], holder: RoleId | None) -> float | None:
         """Return the score of a checkpoint from the tests of its round; of several peers, the mean."""
-        series = Series(tests, self._metric.name if self._metric else None)
+        series = Series(tests, self._metric.name if self._metric else None, holder)
         values = {name: last for name in (STOPPING_SCORE, *series.names()) if (last := series.last(name)) is not None}
         if self._rule is None or STOPPING_SCORE in values:
             return score_of(values, self._metric)
