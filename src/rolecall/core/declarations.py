@@ -13,6 +13,7 @@ from rolecall.core.annotations import members_of, type_name
 from rolecall.core.channels import Channel, Inbox
 from rolecall.core.elements import Element, ElementDeclaration, declared_elements
 from rolecall.core.errors import DeclarationError, is_parked, nearest
+from rolecall.core.notices import warn_once
 from rolecall.core.relationships import Relationship, RelationshipDeclaration, declared_relationships, named_marks
 from rolecall.core.role import Extension, Role, State, declared_state
 from rolecall.core.topics import Handles, Topic, check_conditions
@@ -133,14 +134,27 @@ def combined(base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]
         made: type[Role] = cast(Any, type(base))(name, (*parts, base), namespace)
     except TypeError as error:
         raise DeclarationError(type_name(base), f"it cannot be combined into {name}: {error}") from error
+    _warn_of_replaced_state(made, (base, *extensions))
     return _first_combined.setdefault((base, *extensions), made)
+
+
+def _warn_of_replaced_state(made: type[Role], parts: tuple[type[Role], ...]) -> None:
+    states = {part: members_of(part, State) for part in parts}
+    for name, kept in members_of(made, State).items():
+        owner = next((part for part in parts if states[part].get(name) is kept), made)
+        for part in parts if issubclass(owner, Extension) else ():
+            lost = states[part].get(name)
+            if lost is not None and lost.type not in getattr(kept.type, "__mro__", [lost.type]):
+                problem = f"{owner.__name__}.{name} replaces the state {type_name(lost.type)} of {part.__name__}"
+                warn_once(f"{problem}. To keep both, give the extension's state another name.")
 
 
 def _beside(hook: str, base: type[Role], extensions: tuple[type[Role], ...]) -> Any:
     """Return a hook that runs the role's own, then those of its extensions (`main`: side by side)."""
     own = [e for e in extensions if issubclass(e, Extension) and hook in _hooks(e)]
-    mixins = [e for e in extensions if not issubclass(e, Extension) and hook in _hooks(e)]
-    parts = [getattr(mixins[-1] if mixins else base, hook), *(vars(_hooks(e)[hook])[hook] for e in own)]
+    mixins = [e for e in extensions if not issubclass(e, Extension) and not issubclass(base, e) and hook in _hooks(e)]
+    found = (getattr(mixins[-1] if mixins else base, hook), *(vars(_hooks(e)[hook])[hook] for e in own))
+    parts = list(dict.fromkeys(found))  # two classes may inherit the same
 
     async def run(self: Role) -> None:
         if hook == "main" and len(parts) > 1:

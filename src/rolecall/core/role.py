@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import logging
 from abc import ABCMeta
 from collections.abc import Callable
@@ -57,6 +58,14 @@ def _keep_channels(cls: type) -> None:
             channel = inherited.overridden(value)
             channel.__set_name__(cls, name)
             setattr(cls, name, channel)
+    for base in cls.__mro__[1:] if len(cls.__bases__) > 1 else ():  # a mixin does not inherit what it overrides
+        for name, inherited in vars(base).items():
+            if isinstance(inherited, Channel):
+                value = next(vars(each)[name] for each in cls.__mro__ if name in vars(each))
+                if inspect.iscoroutinefunction(value) or inspect.isasyncgenfunction(value):
+                    channel = inherited.overridden(value)
+                    channel.__set_name__(cls, name)
+                    setattr(cls, name, channel)
 
 
 class Role(Configurable, metaclass=ABCMeta):

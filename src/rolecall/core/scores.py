@@ -5,11 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from statistics import fmean
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from rolecall.core.errors import ConfigError, nearest
-
-T = TypeVar("T")
 
 SCORED_METRICS: Final = ("personal_accuracy", "accuracy", "client_accuracy", "personal_loss", "loss", "client_loss")
 """Unless the user names a main metric, it is the first of these that is logged.
@@ -60,7 +58,7 @@ def suggest_metric(name: str, known: Collection[str]) -> str:
     return f"{advice} The metrics are {', '.join(sorted(known))}".lstrip()
 
 
-def cast_known(name: str, value: T) -> T | float:
+def cast_known(name: str, value: int | float | str) -> int | float | str:
     """Return a metric that rolecall itself reads with the type that it looks for, if the number stays the same."""
     if name in ("round", "trained") and isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
         return int(value)

@@ -16,6 +16,7 @@ from rolecall.core.annotations import signature_of, type_name
 from rolecall.core.endpoints import EventOverflow, TopicEnd
 from rolecall.core.errors import DeclarationError, nearest
 from rolecall.core.ids import RoleId
+from rolecall.core.scalars import python_number
 
 M = TypeVar("M")
 O = TypeVar("O")  # noqa: E741 - the owner of a topic
@@ -98,7 +99,7 @@ def on(
             raises an error becomes a dead letter.
         capacity: how many events may wait for the handler.
         overflow: what happens when the queue is full: the emitter waits (`wait`), or the oldest event is dropped
-            (`drop_oldest`). With `latest`, only the newest event of each source is kept.
+            (`drop_oldest`). With `latest`, only the newest event of each source is kept, for `capacity` sources.
 
     Raises:
         DeclarationError: an option is invalid, the method is not `async def`, or `where` names an unknown field.
@@ -183,7 +184,8 @@ def compile_conditions(where: Mapping[str, Any], item_type: Any, subscriber: obj
             have; `place` names the subscription.
     """
     check_conditions(where, item_type, place)
-    return Conditions({key: _wanted(key, wanted, subscriber, place) for key, wanted in where.items()})
+    values = {key: _plain(_wanted(key, wanted, subscriber, place)) for key, wanted in where.items()}
+    return Conditions(typed_conditions(values, item_type, place))  # as the node of a remote source does
 
 
 class Conditions:
@@ -204,20 +206,28 @@ def check_conditions(where: Mapping[str, Any], item_type: Any, place: str) -> No
 
 
 def typed_conditions(where: Mapping[str, Any], item_type: Any, place: str) -> dict[str, Any]:
-    """Return conditions from another node with the types of the fields: an enum's member arrives as its value."""
+    """Return conditions with the types of the fields: from another node, an enum's member arrives as its value."""
     return {key: _converted(value, key, item_type, place) for key, value in where.items()}
+
+
+def _plain(value: Any) -> Any:
+    """Return a value, or those of a list, without the types of numpy and torch."""
+    if type(value).__module__ in ("numpy", "torch") and hasattr(value, "tolist"):
+        return value.tolist()
+    return type(value)(map(python_number, value)) if type(value) in (list, tuple, set) else value
 
 
 def _converted(value: Any, key: str, item_type: Any, place: str) -> Any:
     path, op = _split(key)
     kind = _type_at(path, item_type, key, place)
     if op == "contains":
-        kind = next(iter(typing.get_args(kind)), Any)
+        kind = next(iter(typing.get_args(_without_none(kind))), Any)
     try:
         if op == "in":
-            return [msgspec.convert(option, kind) for option in value]
+            is_listed = isinstance(value, list | tuple | set | frozenset | Mapping)  # unlike text or a range
+            return value if not is_listed else [msgspec.convert(option, kind) for option in value]
         return msgspec.convert(value, kind)
-    except (msgspec.ValidationError, TypeError):  # as on one node, it equals none of the field's values
+    except (msgspec.ValidationError, TypeError, NameError):  # it is compared as it is
         return value
 
 
@@ -253,9 +263,11 @@ def _reach(item: Any, path: list[str]) -> Any:
 
 def _type_at(path: list[str], kind: Any, key: str, place: str) -> Any:
     """Return the type of the field at the end of a path; Any where a type on the way does not tell."""
-    for name in path:
+    for depth, name in enumerate(path, 1):
         known = _without_none(kind)
         fields = _fields(known)
+        if depth == len(path) and typing.get_origin(known) in (dict, Mapping):
+            return (Any, *typing.get_args(known))[-1]
         if fields is None:
             return Any
         if name not in fields:

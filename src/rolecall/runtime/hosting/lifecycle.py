@@ -35,6 +35,8 @@ WHY_STOPPED = "it has stopped"
 TEARDOWN_S = 10.0
 ABANDON_S = 20.0
 """How long a role that stops waits for a thread that ignores its cancellation."""
+DELIVER_S = 30.0
+"""How long a role that leaves waits until subscribers on other nodes have its events."""
 WITHDRAW_S = 30.0
 """How long the main routine and the calls of a role that is to move may take to end, while it works as ever."""
 QUIET_S = 10.0
@@ -50,6 +52,7 @@ class RoleLifecycle(ABC):
         "_end",
         "_ended_",
         "_keeper",
+        "_lingers",
         "_main_ended",
         "_main_over",
         "_main_paused_",
@@ -113,7 +116,7 @@ class RoleLifecycle(ABC):
         self.why_lost = WHY_STOPPED
         self._tasks: TaskGroup | None = None
         self._keeper: asyncio.Task[Any] | None = None
-        self._begun = False
+        self._begun = self._lingers = False
         self._early: tuple[tuple[Callable[[], Coroutine[Any, Any, Any]], str], ...] = ()
         self._end = LazyEvent()
         self._starting: anyio.CancelScope | None = None
@@ -141,6 +144,10 @@ class RoleLifecycle(ABC):
     @abstractmethod
     def _close_messages(self, why: str, error_class: type[RoleLost]) -> None:
         """End all calls from and to the role, and its subscriptions."""
+
+    @abstractmethod
+    def _confirm_events(self) -> list[asyncio.Future[None]]:
+        """Return the waits until the role's events have reached their subscribers on other nodes."""
 
     @abstractmethod
     def require_allowed(self, caller: RoleId, channel: str) -> None:
@@ -417,7 +424,7 @@ class RoleLifecycle(ABC):
         """Whether the role has no task, no `teardown()` and no element to save."""
         return self.is_light and not self._scopes and type(self.role).teardown is Role.teardown
 
-    async def stop(self) -> None:
+    async def stop(self, *, delivers_events: bool = False) -> None:
         """End the role: what waits is lost, what runs is cancelled, `teardown()` runs, elements are saved."""
         if self.status is Status.STOPPING:
             await self._over.wait()
@@ -425,6 +432,10 @@ class RoleLifecycle(ABC):
             return
         was_set_up = self.status not in (Status.DECLARED, Status.STARTING)
         self._enter(Status.STOPPING)
+        if delivers_events and (waits := self._confirm_events()):
+            await self._linger(waits)
+            if self._is(Status.FAILED):  # its node has crashed
+                return
         if self.has_nothing_to_end:
             self._close(WHY_STOPPED, RoleLost)
         else:
@@ -434,6 +445,15 @@ class RoleLifecycle(ABC):
                     await self._tear_down()
         if not self.status.over:
             self._enter(Status.STOPPED)
+
+    async def _linger(self, waits: list[asyncio.Future[None]]) -> None:
+        """End the role's work, but tell the others only after its events, which the news would overtake."""
+        self._close(WHY_STOPPED, RoleLost, lingers=True)
+        with anyio.CancelScope(shield=True):
+            _, missing = await asyncio.wait(waits, timeout=DELIVER_S)
+        if missing:
+            text = f"it leaves with events that a subscriber has not taken in {DELIVER_S:g} s; they may be lost"
+            self.node.log("warning", self.id, text)
 
     async def fail(self, why: str) -> None:
         """End the role because it cannot go on."""
@@ -465,15 +485,18 @@ class RoleLifecycle(ABC):
             self.abandon_threads()
             await self._ended.wait()
 
-    def _close(self, why: str, error_class: type[RoleLost]) -> None:
-        if self._end.is_set():
+    def _close(self, why: str, error_class: type[RoleLost], *, lingers: bool = False) -> None:
+        if not self._end.is_set():
+            self.why_lost, self.takes_work = why, False
+            if self._starting is not None:
+                self._starting.cancel()
+            self._close_messages(why, error_class)
+            self._set_end()
+        elif not self._lingers:
             return
-        self.why_lost, self.takes_work = why, False
-        if self._starting is not None:
-            self._starting.cancel()
-        self._close_messages(why, error_class)
-        self._set_end()
-        self.node.role_ended(self.id)
+        self._lingers = lingers
+        if not lingers:
+            self.node.role_ended(self.id)
         self._resumed.set()
 
     async def _tear_down(self) -> None:

@@ -379,6 +379,9 @@ class RoleInstance(ElementOwner):
     def _report_unsaved(self, cause: Exception) -> None:
         report_unsaved(self, self.hosting.elements, cause)
 
+    def _confirm_events(self) -> list[asyncio.Future[None]]:
+        return [wait for topic in self._topics.values() for wait in topic.confirm()]
+
     def _close_messages(self, why: str, error_class: type[RoleLost]) -> None:
         for invocation in list(self.started):
             invocation.cancel()
@@ -575,7 +578,7 @@ class RoleInstance(ElementOwner):
         return await start_task(self, self.mailboxes[name], args, kwargs)
 
     def leave(self) -> None:
-        self.node.on_loop(self.node.spawn, self.stop, f"stop {self.id}")
+        self.node.on_loop(self.node.spawn, partial(self.stop, delivers_events=True), f"stop {self.id}")
 
     def record(self, values: dict[str, MetricValue]) -> None:
         self.stop_if_replaced()

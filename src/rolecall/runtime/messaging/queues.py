@@ -12,6 +12,7 @@ from rolecall.core.channels import MAILBOX_BYTES
 from rolecall.core.endpoints import EventOverflow
 from rolecall.core.errors import RoleLost, pass_interrupt
 from rolecall.core.ids import RoleId
+from rolecall.core.notices import warn_once
 
 M = TypeVar("M")
 RequireAlive: TypeAlias = Callable[[Iterable[RoleId]], None]
@@ -135,6 +136,14 @@ def _same(wanted: Hashable, key: Hashable) -> bool:
         return False
 
 
+def warn_of_dropped_source(label: str, capacity: int) -> None:
+    """Warn that a queue with `overflow="latest"` has dropped the only event of a source."""
+    limits = f"capacity={capacity} or {MAILBOX_BYTES >> 20} MiB"
+    problem = f"{label} has no room for the latest event of each source ({limits}), and drops the oldest"
+    cure = "Raise the capacity to the number of sources, or emit smaller events"
+    warn_once(f"{problem}. {cure}.", key=f"latest {label.partition('/')[2]}")
+
+
 class BoundedQueue(Generic[M]):
     """A bounded queue with selective taking. All logic is synchronous; only waiting is not."""
 
@@ -144,7 +153,9 @@ class BoundedQueue(Generic[M]):
         overflow: EventOverflow = "wait",
         key: Callable[[M], Hashable] | None = None,
         capacity_bytes: int = MAILBOX_BYTES,
+        label: str = "",
     ) -> None:
+        self._label = label
         self.capacity, self.capacity_bytes, self.overflow, self._key = capacity, capacity_bytes, overflow, key
         self._bytes = 0
         self._items: list[_Entry[M]] = []  # an empty deque takes ten times the memory
@@ -201,6 +212,8 @@ class BoundedQueue(Generic[M]):
             self._parked.append(entry)
             self._unpark()
             return None if entry.admission.done() else QueueAdmission(entry.admission, partial(self._withdraw, entry))
+        if self.overflow == "latest":
+            warn_of_dropped_source(self._label, self.capacity)
         while not self._has_room(entry.bytes):
             self._discard(self._items[0])
         self._admit(entry)

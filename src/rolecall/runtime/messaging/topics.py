@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from types import TracebackType
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast
 
 import msgspec
 
@@ -17,13 +18,16 @@ from rolecall.core.ids import RoleId
 from rolecall.core.signatures import accepted_classes, fits
 from rolecall.core.topics import Conditions, Topic, check_queue, compile_conditions
 from rolecall.runtime.messaging.gradients import warn_of_gradients
-from rolecall.runtime.messaging.invocation import BLOCKED, Invocation, RoleServices
+from rolecall.runtime.messaging.invocation import BLOCKED, WAITING, Invocation, RoleServices
 from rolecall.runtime.messaging.mailbox import Mailbox
-from rolecall.runtime.messaging.queues import BoundedQueue, QueueAdmission, admitted
+from rolecall.runtime.messaging.queues import BoundedQueue, QueueAdmission, admitted, warn_of_dropped_source
 from rolecall.runtime.messaging.tracing import trace_waiting
 from rolecall.wire import size_bytes
 
 T = TypeVar("T")
+
+SUBSCRIBE_S: Final = 5.0
+"""How long entering a subscription waits for sources on other nodes, any of which may hang."""
 
 
 class Sink(Protocol):
@@ -46,12 +50,15 @@ class Sink(Protocol):
     def topic_moved(self) -> bool:
         """Tell a subscriber on another node to subscribe where the topic is now; return False for one here."""
 
+    def confirm(self) -> asyncio.Future[None] | None:
+        """Return the wait until the events that are on their way to another node are in the subscriber's queue."""
+
 
 class TopicSource(Protocol):
     """A topic of a role on any node, for its subscribers."""
 
-    def attach(self, sink: Sink, condition: Conditions | None) -> None:
-        """Add a subscriber, which gets the events that fulfil the condition."""
+    def attach(self, sink: Sink, condition: Conditions | None) -> asyncio.Future[None] | None:
+        """Add a subscriber for the events that fulfil the condition; return the wait until another node knows of it."""
 
     def detach(self, sink: Sink) -> None:
         """Remove a subscriber."""
@@ -68,6 +75,10 @@ class LocalSink:
         """See `Sink`."""
         return False
 
+    def confirm(self) -> asyncio.Future[None] | None:
+        """See `Sink`."""
+        return None
+
 
 class HeldSink(LocalSink):
     """Keeps the events for a subscriber on its way to another node, until that subscribes again from there."""
@@ -75,7 +86,7 @@ class HeldSink(LocalSink):
     def __init__(self, source: RoleId, before: Sink, condition: Conditions | None) -> None:
         self.before, self.subscriber, self.label = before, before.subscriber, before.label
         self.capacity, self.overflow, self.condition = before.capacity, before.overflow, condition
-        self._source, self._queue = source, BoundedQueue[Any](before.capacity, before.overflow)
+        self._source, self._queue = source, BoundedQueue[Any](before.capacity, before.overflow, label=self.label)
         for item in before.suspend():
             self.offer(source, item, size_bytes(item))
 
@@ -119,7 +130,10 @@ class HandlerSink(LocalSink):
             self._forget(source)
         invocation = Invocation(mailbox, source, (source, item), {})
         invocation.bytes = size
+        waiting = len(mailbox.waiting)
         mailbox.submit(invocation)
+        if self._latest and invocation.state == WAITING and len(mailbox.waiting) <= waiting:
+            warn_of_dropped_source(self.label, self.capacity)
         if invocation.state != BLOCKED or invocation.admission is None:
             return None
         return QueueAdmission(invocation.admission, invocation.cancel)
@@ -169,6 +183,10 @@ class LocalTopic(TopicEnd[T], Generic[T]):
         for held in [held for held in self._held() if held.before is sink]:
             del self._sinks[held]
             held.pass_on(None)
+
+    def confirm(self) -> list[asyncio.Future[None]]:
+        """Return the waits until the subscribers on other nodes have all events."""
+        return [wait for sink in list(self._sinks) if (wait := sink.confirm()) is not None]
 
     def _held(self) -> list[HeldSink]:
         return [sink for sink in self._sinks if isinstance(sink, HeldSink)]
@@ -270,7 +288,7 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
         self._host, self._sources, self._topic, self._find = host, sources, topic, find
         self.label = f"{host.id}: subscription to {topic.name}"
         check_queue(self.label, capacity, overflow)
-        self._buffer: BoundedQueue[T] = BoundedQueue(capacity, overflow)
+        self._buffer: BoundedQueue[T] = BoundedQueue(capacity, overflow, label=self.label)
         self._condition = compile_conditions(where, topic.type, host.role, self.label) if where else None
         self.subscriber, self.capacity, self.overflow = host.id, capacity, overflow
         self._attached: list[RoleId] = []
@@ -300,15 +318,22 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
         self._entered = False
 
     async def __aenter__(self) -> Self:
-        try:
-            for source in self._sources:
-                self._find(source, self._topic).attach(self, self._condition)
-                self._attached.append(source)
-        except errors.RolecallError:
-            self.leave()
-            raise
         self._host.watchers[self] = None
         self._entered = True
+        waits: dict[asyncio.Future[None], RoleId] = {}
+        try:
+            for source in self._sources:
+                if (wait := self._find(source, self._topic).attach(self, self._condition)) is not None:
+                    waits[wait] = source
+                self._attached.append(source)
+            if waits:
+                await asyncio.wait(waits, timeout=SUBSCRIBE_S)
+        except BaseException:
+            self.leave()
+            raise
+        if silent := [source for wait, source in waits.items() if not wait.done()]:
+            text = f"{silent[0]} has not confirmed it within {SUBSCRIBE_S:g} s; its events are missed until it has"
+            self._host.node.log("warning", self.label, text)
         return self
 
     async def __aexit__(
@@ -408,11 +433,15 @@ class LocalInbox(InboxEnd[T], Generic[T]):
 
     async def take(self, key: Hashable = None, *, source: RoleId | None = None) -> T:
         self._require_key(key)
+        if not isinstance(cast(object, source), str | None):
+            raise errors.WrongType(f"{self._instance.id}.{self.name}.take: source", "a role's id", repr(source))
         with trace_waiting(self._instance.node.tracer, self._instance.id):
             return (await self.buffer.take(key, source, self._require_alive))[1]
 
     async def collect(self, sources: Iterable[RoleId], *, key: Hashable = None) -> dict[RoleId, T]:
         self._require_key(key)
+        if isinstance(cast(object, sources), str):
+            raise errors.WrongType(f"{self._instance.id}.{self.name}.collect: sources", "a group or a list", "one id")
         with trace_waiting(self._instance.node.tracer, self._instance.id):
             return await self.buffer.collect(sources, key, self._require_alive)
 

@@ -254,9 +254,10 @@ class PeerLinks:
         if self._subscribing:
             await asyncio.wait(list(self._subscribing.values()))
 
-    def subscribing(self, number: int) -> None:
-        """Add a subscription that `subscribed` waits for."""
-        self._subscribing[number] = asyncio.get_running_loop().create_future()
+    def subscribing(self, number: int) -> asyncio.Future[None]:
+        """Add a subscription that `subscribed` waits for, and return its own wait."""
+        answered = self._subscribing[number] = asyncio.get_running_loop().create_future()
+        return answered
 
     def settled(self, number: int) -> None:
         """Mark a subscription as answered or lost."""

@@ -38,8 +38,8 @@ class RemoteSubscriber:
     """
 
     __slots__ = (
-        "_credit", "_ended", "_ends", "_event", "_kept", "_network", "_peer", "capacity", "condition", "overflow",
-        "subscriber", "topic",
+        "_credit", "_delivered", "_ended", "_ends", "_event", "_kept", "_network", "_peer", "capacity", "condition",
+        "overflow", "subscriber", "topic",
     )  # fmt: skip
 
     def __init__(self, network: PeerLinks, peer: str, frame: f.SubscribeFrame, ended: Callable[[], object]) -> None:
@@ -53,6 +53,7 @@ class RemoteSubscriber:
         self.condition: Conditions | None = Conditions(where) if where else None
         self._credit, self._ends = WINDOW, False
         self._kept: list[_Kept] | None = None
+        self._delivered: asyncio.Future[None] | None = None
 
     @property
     def label(self) -> str:
@@ -102,6 +103,19 @@ class RemoteSubscriber:
         self._end()
         return True
 
+    def confirm(self) -> asyncio.Future[None] | None:
+        """See `Sink`. A second `Subscribed` asks for the credit of every event, so the window shows when all are in."""
+        if self._credit >= WINDOW and not self._kept:
+            return None
+        self._delivered = asyncio.get_running_loop().create_future()
+        self._network.send(self._peer, f.SubscribedFrame(self._event.id))
+        return self._delivered
+
+    def _end_confirming(self) -> None:
+        delivered, self._delivered = self._delivered, None
+        if delivered is not None:
+            delivered.set_result(None)
+
     def _end(self) -> None:
         """Send what is kept, and then that no more will come from here."""
         self._ends, self._credit = True, self._credit + len(self._kept or ())
@@ -120,6 +134,8 @@ class RemoteSubscriber:
             self._kept.pop(0)
             if waiting is not None and not waiting.done():
                 waiting.set_result(None)
+        if self._credit >= WINDOW and not self._kept:
+            self._end_confirming()
         if self._ends and not self._kept:
             self._ends = False
             self._network.send(self._peer, moved(self._event.id, self.topic.role, self.label))
@@ -131,6 +147,7 @@ class RemoteSubscriber:
             if waiting is not None and not waiting.done():
                 waiting.set_result(None)
         self._kept = None
+        self._end_confirming()
 
     def _wait(self, segments: list[Segment]) -> QueueAdmission:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -167,11 +184,11 @@ class RemoteTopic:
     def _host(self) -> str:
         return self._network.host_of(self.home)
 
-    def attach(self, sink: Sink, condition: Conditions | None) -> None:
-        """Subscribe a sink; its conditions are checked at the source."""
+    def attach(self, sink: Sink, condition: Conditions | None) -> asyncio.Future[None]:
+        """Subscribe a sink, and return the wait for the answer; its conditions are checked at the source."""
         number = self._network.expect(self, self._host)
         self._subscriptions += (_Subscription(sink, number, condition, self._network.node_of(sink.subscriber)),)
-        self._network.subscribing(number)
+        answered = self._network.subscribing(number)
         where = list(getattr(condition, "where", {}).items())
         name = self.declaration.name
         frame = f.SubscribeFrame(number, self._role, name, sink.subscriber, where, sink.capacity, sink.overflow)
@@ -180,6 +197,7 @@ class RemoteTopic:
         except RolecallError:
             self.detach(sink, tell=False)
             raise
+        return answered
 
     def detach(self, sink: Sink, *, tell: bool = True) -> None:
         """End the subscription of a sink."""
@@ -218,8 +236,12 @@ class RemoteTopic:
             admission.future.add_done_callback(lambda _: self._credit(own))
 
     def subscribed(self, number: int) -> None:
-        """Take note that the other side has a subscription."""
+        """Take note that the other side has a subscription; the second time, give credit for each event at once."""
         self._network.settled(number)
+        for own in self._subscriptions:
+            if own.number == number:
+                own.grant = GRANT if own.grant is None else 1
+                self._credit(own, 0)
 
     @property
     def under_way(self) -> bool:
@@ -261,9 +283,9 @@ class RemoteTopic:
         self._network.settled(number)
         self._network.check(self._role)
 
-    def _credit(self, own: _Subscription) -> None:
-        own.owed += 1
-        if own.owed >= GRANT and own in self._subscriptions and not own.ended:
+    def _credit(self, own: _Subscription, taken: int = 1) -> None:
+        own.owed += taken
+        if own.owed >= (own.grant or GRANT) and own in self._subscriptions and not own.ended:
             self._network.send(self._host, f.EventCreditFrame(own.number, own.owed))
             own.owed = 0
 
@@ -271,14 +293,16 @@ class RemoteTopic:
 class _Subscription:
     """A sink here with its node, the number of its subscription, and the events taken without giving credit.
 
-    `ended` says that no more events come, since one of the two roles is on another node now.
+    `ended` says that no more events come, since one of the two roles is on another node now. `grant` is how many
+    events get their credit together, once the subscription is acknowledged.
     """
 
-    __slots__ = ("condition", "ended", "node", "number", "owed", "sink")
+    __slots__ = ("condition", "ended", "grant", "node", "number", "owed", "sink")
 
     def __init__(self, sink: Sink, number: int, condition: Conditions | None, node: LocalNode) -> None:
         self.sink, self.number, self.condition, self.node = sink, number, condition, node
         self.owed, self.ended = 0, False
+        self.grant: int | None = None
 
 
 # ------------------------------------------------------------------------------------------------- streams and progress

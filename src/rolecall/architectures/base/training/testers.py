@@ -332,7 +332,7 @@ class Monitor(rc.Role):
     async def setup(self) -> None:
         self._watching = await self.me.watch.start()  # no main routine: the application's end must not wait for it
 
-    @trainers.on(Worker.trained, overflow="latest")
+    @trainers.on(Worker.trained, capacity=2**20, overflow="latest")
     async def seen(self, source: rc.RoleId, report: TrainingReport) -> None:
         """Keep the newest report of each trainer."""
         self.latest[source] = report
