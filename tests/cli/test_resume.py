@@ -133,3 +133,19 @@ def test_the_password_of_a_tracker_is_not_stored():
 
     assert for_storage(RunOptions(mlflow="postgresql://me:s3cr@t@db/ml")).mlflow == "postgresql://me@db/ml"
     assert for_storage(RunOptions(mlflow="http://127.0.0.1:5000")).mlflow == "http://127.0.0.1:5000"
+
+
+LIVE = """
+from torch import nn
+from rolecall.architectures import fedavg
+
+app = fedavg.app(nn.Sequential(nn.Flatten(), nn.Linear(64, 10)), "digits", clients=2, rounds=2)
+"""
+
+
+def test_a_run_with_a_live_object_resumes_from_its_python_file(run, tmp_path):
+    (tmp_path / "live.py").write_text(LIVE)
+    first, _ = run("live.py", "--engine", "sim", "--checkpoint-every", "1")
+    second, _ = run("--resume", first, "--set", "rounds=3")
+    third, _ = run("--resume", second)
+    assert max(metric.get("round", 0) for metric in metrics(third)) == 3

@@ -527,7 +527,7 @@ async def stop(
     """Stop a run, a node or some roles gracefully.
 
     A run ends as with Ctrl-C and keeps its results so far. A node stops its
-    roles and exits.
+    roles and exits. Roles that are stopped lose their state and their models.
 
     Example:  rolecall stop fedavg-4711
     """

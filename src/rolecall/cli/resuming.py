@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import sys
 from collections.abc import Collection
@@ -41,6 +42,14 @@ def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> 
     if words:
         notify(f"resume: keeping {shlex.join(words)}")
     return structs.replace(now, **kept, overrides=[*overrides, *now.overrides])
+
+
+def has_live_objects(saved: Path) -> bool:
+    """Return whether a run's saved application lacks objects that only its Python file can make."""
+    try:
+        return re.search(rb"\$live\W?:", saved.read_bytes()) is not None
+    except OSError:
+        return False
 
 
 def load_with_project(path: Path) -> App:

@@ -377,7 +377,7 @@ def _resume_last(file: Path, options: RunOptions, given: set[str]) -> tuple[Last
 
 def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, RunOptions]:
     """Return the application file and the options of a resumed run."""
-    from rolecall.cli.resuming import carry_over
+    from rolecall.cli.resuming import carry_over, has_live_objects
     from rolecall.engines.recovery.checkpoints import find_checkpoint
     from rolecall.observe.run_directory import read_options
 
@@ -386,9 +386,11 @@ def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, 
     merged = options if earlier is None else carry_over(earlier, options, given)
     if options.application is not None:
         return Path(options.application), merged
-    if all(override.startswith("containers.") for override in options.overrides):  # these need no parameters
-        return directory / "app.yaml", merged
-    if merged.application is None or not Path(merged.application).exists():
+    saved, has_original = directory / "app.yaml", merged.application is not None and Path(merged.application).exists()
+    needs_parameters = not all(override.startswith("containers.") for override in options.overrides)
+    if not needs_parameters and not (has_original and has_live_objects(saved)):
+        return saved, merged
+    if merged.application is None or not has_original:
         raise ConfigError(
             f"--set {options.overrides[0]}",
             "the parameters of a run's saved application are already expanded",

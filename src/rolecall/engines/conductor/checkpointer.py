@@ -13,7 +13,7 @@ import msgspec
 from rolecall.app.main_metric import read_main_metric
 from rolecall.core.errors import NodeLost, RolecallError
 from rolecall.core.ids import RoleId
-from rolecall.core.records import Metric, Record
+from rolecall.core.records import Audited, Metric, Record
 from rolecall.core.scores import STOPPING_SCORE, list_candidates, score_of
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.attendance import can_catch_up
@@ -99,7 +99,7 @@ class Checkpointer:
         self._tested = (self._round, self._round)
         """The last two rounds whose model was tested."""
         self._legends: dict[RoleId, Legend] = {}
-        self._are_checksums_known = False
+        self._are_checksums_known = self._is_changed = False
         self._is_job = run.job is not None or IN_CONDUCTOR_POD.get()
         """Whether a cluster may end the hosts together with this process, and then resume the run."""
         self._most_failures = 0
@@ -181,6 +181,8 @@ class Checkpointer:
         return (self._late | self._asynchronous).intersection(self._places.mains)
 
     def _observe(self, record: Record) -> None:
+        if isinstance(record, Audited):
+            self._warn_of_change(record)
         if not isinstance(record, Metric):
             return
         self._metrics.append(record)
@@ -193,6 +195,14 @@ class Checkpointer:
             self._tests.append(record)
             if round != self._tested[1]:
                 self._tested = self._tested[1], round
+
+    def _warn_of_change(self, record: Audited) -> None:
+        """Warn of the first change to the application's roles or relationships."""
+        is_own = record.facts.get("role") in self._run.roles
+        if not self._is_changed and (record.what == "relate" or (record.what in ("stop", "assign") and is_own)):
+            self._is_changed, changed = True, record.facts["role"] if is_own else record.node
+            text = "checkpoints: a resume undoes the %s of %s, and any later such change. Change the application too."
+            logger.warning(text, record.what, changed)
 
     def waits(self, routine: str, rounds: int) -> None:
         """Learn that a routine waits at its safe point, after so many rounds since the last checkpoint."""

@@ -23,6 +23,7 @@ from rolecall.core.errors import (
     RelationshipError,
     RolecallError,
     UnknownRole,
+    nearest,
 )
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DeadLetter, Observer, Status, StatusChange
@@ -202,6 +203,9 @@ class ManagementRole(Role):
             raise RelationshipError(where, relationship, problem)
         patterns = merged(there, targets, how)
         self._set(role, relationship, Target(patterns))
+        for target in targets if how != "remove" else ():
+            if not self._node.directory.select([target]):
+                self._node.log("warning", where, f"{relationship}: {target} matches no role, unless one joins later")
 
     @service(allow=MANAGER)
     async def alias(self, relationship: str, of: str, role: RoleId | None = None) -> None:
@@ -219,6 +223,19 @@ class ManagementRole(Role):
         self._node.relate(self._node.local_name(role) if role is not None else None, relationship, target)
         change = Related(role, relationship, list(target.patterns), target.alias)
         self._runtime.topic(ManagementRole.related.topic).publish(change)
+        if role is not None and role != self.id:
+            self._warn_of_unused(self._any_instance(role), relationship)
+
+    def _warn_of_unused(self, instance: RoleInstance, relationship: str) -> None:
+        """Warn of a relationship that nothing of a role refers to, as after a typing error."""
+        name = self._node.local_name(instance.id)
+        used = {each.name for each in instance.declared.relationships.values()}
+        used.update(allow for each in instance.declared.channels.values() if (allow := each.options.allow))
+        targets = (self._node.target(name, each) for each in self._node.configured(name))
+        used.update(target.alias for target in targets if target is not None and target.alias is not None)
+        if relationship not in used:
+            text = f"it has no relationship {relationship!r}, so this has no effect yet.{nearest(relationship, used)}"
+            self._node.log("warning", instance.id, text)
 
     def _guard(self, role: RoleId | None, relationship: str, how: How) -> None:
         """Raise where there is no such role, or the node would lose those who manage it."""
