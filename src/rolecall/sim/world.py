@@ -19,6 +19,7 @@ from rolecall.core.records import Observer, Record, Status, StatusChange
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.directory import DormantNodes
+from rolecall.runtime.messaging.invocation import WHY_STOPPED
 from rolecall.sim.faults.faults import StateKind
 from rolecall.sim.idle import IdleClients, SimulatedLinks
 from rolecall.sim.log import EventLog
@@ -314,6 +315,15 @@ class World:
         """Announce the roles of a node to the nodes that they concern, half a round trip from now."""
         self._announce(name, self._introduce, self.nodes[name], again)
 
+    async def wait_until_known(self, name: str) -> None:
+        """Wait until what `introduce` has just announced has arrived, and the handlers there have subscribed."""
+        audience = self.roles.find_audience(name)
+        await asyncio.sleep(max((self.network.model.round_trip_s(name, each.name) for each in audience), default=0))
+        for other in audience:
+            if other.alive:
+                with anyio.move_on_after(self.limits.heartbeat_timeout_s):  # it may crash meanwhile
+                    await other.links.network.subscribed()
+
     def announce_loss(self, name: str, why: str) -> None:
         """Tell those whom it concerns that this incarnation of a node is lost, half a round trip from now."""
         self._announce(name, self._disconnect, self.node(name), why)
@@ -355,10 +365,11 @@ class World:
         self.roles.remove(role)
         if not self._closing and not node.directory.closing:
             loss = self.roles.losses[role] = node.directory.loss(role) or RoleLost(role, "it has stopped", "none")
-            self._announce(node.name, self._unbind, role, loss)
+            self._announce(node.name, self._unbind, role, loss, node.name)
 
-    def _unbind(self, other: SimulatedNode, role: RoleId, loss: RoleLost) -> None:
-        if other.alive and role not in self.roles.locations:
+    def _unbind(self, other: SimulatedNode, role: RoleId, loss: RoleLost, home: str) -> None:
+        is_name_reused = self.roles.locations.get(role) == home and loss.why == WHY_STOPPED  # its own news follows
+        if other.alive and (role not in self.roles.locations or is_name_reused):
             other.links.network.unbind(role, loss.copied())
 
     # ------------------------------------------------------------------------------------------ events

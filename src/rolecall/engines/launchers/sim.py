@@ -85,6 +85,10 @@ class SimulatedAgent(LocalAgent):
             self.linked.add_contacts({to: self.world.node(to).address})
         await super().rebind(role, to)
 
+    async def _announce(self, instance: RoleInstance) -> None:
+        await super()._announce(instance)
+        await self.world.wait_until_known(self.simulated.name)
+
     async def _resolved(self, request: DeployRequest) -> Deployment:
         deployed, node = await super()._resolved(request), self.simulated
         if node.incarnation == 1:

@@ -16,8 +16,8 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import DeadLetter, Metric, StatusChange
 from rolecall.core.trace import TraceBatch
 from rolecall.engines.node.reports import ClassesFound, Reported, RoleEnded, RoutineEnded, RoutineWaits
-from rolecall.runtime.hosting.lifecycle import WHY_STOPPED
 from rolecall.runtime.messaging.directory import NATIVE
+from rolecall.runtime.messaging.invocation import WHY_STOPPED
 
 COMMANDS: Final = frozenset({
     "add_contacts", "alias", "assign", "contacts", "counters", "meet", "open_nodes", "pause", "relate", "resume",

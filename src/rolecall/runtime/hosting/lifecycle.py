@@ -25,13 +25,11 @@ from rolecall.runtime.hosting.context import NodeContext
 from rolecall.runtime.hosting.lazy_event import LazyEvent
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.failures import failure_of
-from rolecall.runtime.messaging.invocation import CANCEL_WAIT_S, ENDED, RUNNING, Invocation, soon
+from rolecall.runtime.messaging.invocation import CANCEL_WAIT_S, ENDED, RUNNING, WHY_STOPPED, Invocation, soon
 from rolecall.runtime.messaging.mailbox import Mailbox
 
 # -------------------------------------------------------------------------------------------------------------- life
 
-WHY_STOPPED = "it has stopped"
-"""The reason of a role that has ended without an error."""
 TEARDOWN_S = 10.0
 ABANDON_S = 20.0
 """How long a role that stops waits for a thread that ignores its cancellation."""
@@ -144,6 +142,10 @@ class RoleLifecycle(ABC):
     @abstractmethod
     def _close_messages(self, why: str, error_class: type[RoleLost]) -> None:
         """End all calls from and to the role, and its subscriptions."""
+
+    @abstractmethod
+    def _has_subscribers(self) -> bool:
+        """Return whether a role on another node gets events of this one."""
 
     @abstractmethod
     def _confirm_events(self) -> list[asyncio.Future[None]]:
@@ -432,10 +434,7 @@ class RoleLifecycle(ABC):
             return
         was_set_up = self.status not in (Status.DECLARED, Status.STARTING)
         self._enter(Status.STOPPING)
-        if delivers_events and (waits := self._confirm_events()):
-            await self._linger(waits)
-            if self._is(Status.FAILED):  # its node has crashed
-                return
+        self._lingers = delivers_events and self._has_subscribers()
         if self.has_nothing_to_end:
             self._close(WHY_STOPPED, RoleLost)
         else:
@@ -443,17 +442,25 @@ class RoleLifecycle(ABC):
                 await self._end_tasks(WHY_STOPPED)
                 if was_set_up:
                     await self._tear_down()
+        if self._lingers:
+            await self._deliver_events()
         if not self.status.over:
             self._enter(Status.STOPPED)
 
-    async def _linger(self, waits: list[asyncio.Future[None]]) -> None:
-        """End the role's work, but tell the others only after its events, which the news would overtake."""
-        self._close(WHY_STOPPED, RoleLost, lingers=True)
-        with anyio.CancelScope(shield=True):
-            _, missing = await asyncio.wait(waits, timeout=DELIVER_S)
-        if missing:
+    async def _deliver_events(self) -> None:
+        """Tell the others of the role's end only after its events, which the news would overtake."""
+        if waits := self._confirm_events():
+            with anyio.CancelScope(shield=True):
+                await asyncio.wait(waits, timeout=DELIVER_S)
+        if self._lingers and not all(wait.done() for wait in waits):
             text = f"it leaves with events that a subscriber has not taken in {DELIVER_S:g} s; they may be lost"
             self.node.log("warning", self.id, text)
+        self._stop_lingering()
+
+    def _stop_lingering(self) -> None:
+        if self._lingers:
+            self._lingers = False
+            self.node.role_ended(self.id)
 
     async def fail(self, why: str) -> None:
         """End the role because it cannot go on."""
@@ -466,6 +473,7 @@ class RoleLifecycle(ABC):
         """End at once and without teardown, as in a crash."""
         self.node_lost = error_class is not RoleLost
         self._close(why, error_class)
+        self._stop_lingering()
         self._enter(Status.FAILED)
 
     async def _end_tasks(self, why: str) -> None:
@@ -485,17 +493,15 @@ class RoleLifecycle(ABC):
             self.abandon_threads()
             await self._ended.wait()
 
-    def _close(self, why: str, error_class: type[RoleLost], *, lingers: bool = False) -> None:
-        if not self._end.is_set():
-            self.why_lost, self.takes_work = why, False
-            if self._starting is not None:
-                self._starting.cancel()
-            self._close_messages(why, error_class)
-            self._set_end()
-        elif not self._lingers:
+    def _close(self, why: str, error_class: type[RoleLost]) -> None:
+        if self._end.is_set():
             return
-        self._lingers = lingers
-        if not lingers:
+        self.why_lost, self.takes_work = why, False
+        if self._starting is not None:
+            self._starting.cancel()
+        self._close_messages(why, error_class)
+        self._set_end()
+        if not self._lingers:
             self.node.role_ended(self.id)
         self._resumed.set()
 

@@ -382,6 +382,8 @@ class Node(NodeContext):
         instance = RoleInstance(self, hosting)
         self.directory.add(instance)
         self._instances[instance.id] = instance
+        if self.network is not None:
+            self.network.has_come(instance.id)
         return instance
 
     def arrive(self, instance: RoleInstance) -> None:

@@ -379,6 +379,9 @@ class RoleInstance(ElementOwner):
     def _report_unsaved(self, cause: Exception) -> None:
         report_unsaved(self, self.hosting.elements, cause)
 
+    def _has_subscribers(self) -> bool:
+        return any(topic.has_remote_subscribers for topic in self._topics.values())
+
     def _confirm_events(self) -> list[asyncio.Future[None]]:
         return [wait for topic in self._topics.values() for wait in topic.confirm()]
 

@@ -24,6 +24,8 @@ from rolecall.runtime.messaging.checking import Checker
 from rolecall.runtime.messaging.tracing import NodeTracer
 from rolecall.wire import Segment, WireLimits
 
+WHY_STOPPED = "it has stopped"
+"""The reason of a role that has ended without an error."""
 CANCEL_WAIT_S = 1.0
 GRACE_S = 0.05
 PATIENT_TURNS = 20

@@ -167,6 +167,11 @@ class LocalTopic(TopicEnd[T], Generic[T]):
         """Whether any role gets its events."""
         return bool(self._sinks)
 
+    @property
+    def has_remote_subscribers(self) -> bool:
+        """Whether its events go to another host."""
+        return not all(isinstance(sink, LocalSink) for sink in self._sinks)
+
     def attach(self, sink: Sink, condition: Conditions | None) -> None:
         """Add a subscriber; one that comes from another node goes on where it was."""
         before = [held for held in self._held() if held.is_for(sink, condition)]

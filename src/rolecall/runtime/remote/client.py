@@ -16,7 +16,15 @@ from rolecall.core.context import chain
 from rolecall.core.errors import DeadlineExceeded, NodeLost, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
 from rolecall.runtime.messaging.failures import from_wire
-from rolecall.runtime.messaging.invocation import BLOCKED, ENDED, RUNNING, CallTarget, Invocation, NodeServices
+from rolecall.runtime.messaging.invocation import (
+    BLOCKED,
+    ENDED,
+    RUNNING,
+    WHY_STOPPED,
+    CallTarget,
+    Invocation,
+    NodeServices,
+)
 from rolecall.runtime.remote.inboxes import MOVED
 from rolecall.runtime.remote.sending import OrderedSender, PeerLinks
 from rolecall.wire import ArgsCodec, Codec, Segment, decode
@@ -275,6 +283,8 @@ class RemoteChannel(CallTarget):
         self._network.forget(number)
         if invocation is not None and invocation.cancel_asked:
             invocation.end_cancelled()
+        elif invocation is not None and self.closed:
+            invocation.fail(self._remote.lost_error("none"))
         elif invocation is not None:
             self.park(invocation)
             self.line(invocation.caller).take_back(invocation)
@@ -325,11 +335,14 @@ class RemoteChannel(CallTarget):
     def close(self, error_class: type[RoleLost], why: str, held: Sequence[Invocation]) -> None:
         """End every message, since the other side is gone; those that may be repeated wait until it is there again.
 
-        `held` are the messages that its lines have kept.
+        `held` are the messages that its lines have kept. After a clean stop, the calls that were sent stay under way:
+        the node answers each of them, and the news of the stop may have overtaken a result.
         """
         self.closed = True
-        under_way = list(self.under_way.values())
-        for number in self.under_way:
+        is_answered = why == WHY_STOPPED and not issubclass(error_class, NodeLost)
+        ended = [number for number, call in self.under_way.items() if not (is_answered and call.state == RUNNING)]
+        under_way = [self.under_way.pop(number) for number in ended]
+        for number in ended:
             self._network.forget(number)
         parked = [invocation for invocation in held if invocation.state == BLOCKED]
         for invocation in dict.fromkeys((*under_way, *parked)):
@@ -337,7 +350,6 @@ class RemoteChannel(CallTarget):
                 self._repeat_later(invocation, why)
             else:
                 invocation.mark_lost(why, error_class)
-        self.under_way.clear()
 
     def cut(self, error: NodeLost) -> None:
         """Fail the messages under way to a node that the role has left, and that is lost; the role goes on."""
@@ -371,8 +383,11 @@ class RemoteChannel(CallTarget):
     def _repeat(self, invocation: Invocation) -> None:
         """Send a message again, to the next incarnation of the role, unless it has ended meanwhile."""
         self._patience.pop(invocation).cancel()
-        remote = self._network.node.directory.remote(self.role)
-        if invocation.state == ENDED or remote is None:
+        directory = self._network.node.directory
+        if invocation.state == ENDED:
+            return
+        if (remote := directory.remote(self.role)) is None:
+            invocation.redirect(partial(directory.mailbox, self.role, self.name))
             return
         invocation.target = remote.channel(*self._declared)
         invocation.target.submit(invocation)

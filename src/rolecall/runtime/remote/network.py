@@ -34,7 +34,7 @@ GONE_CODES: Final = frozenset({"fenced", "forgotten", "restarted"})
 class RemoteNodes(PeerLinks):
     """The roles on other hosts; takes the frames of those hosts."""
 
-    __slots__ = ("_by_node", "_heard", "_named", "_servers", "awaited", "manager", "roles")
+    __slots__ = ("_by_node", "_heard", "_named", "_servers", "_stopped", "awaited", "manager", "roles")
 
     def __init__(self, node: LocalNode, reach: Callable[[str], bool] = lambda peer: False) -> None:
         super().__init__(node, reach)
@@ -42,6 +42,8 @@ class RemoteNodes(PeerLinks):
         """The bound roles; one that is known by name is bound at its first use."""
         self._by_node: dict[str, dict[RoleId, None]] = {}
         """The bound roles that are or were on each node, or are moving there."""
+        self._stopped: dict[str, list[RemoteRole]] = {}
+        """By node, the roles that have stopped while answers of them were under way."""
         self._named: RoleNames | None = None
         self.awaited: set[RoleId] = set()
         """The lost roles of nodes that may return; see `Relinker`."""
@@ -88,7 +90,7 @@ class RemoteNodes(PeerLinks):
     def _have_come(self, named: RoleNames, nodes: Iterable[str]) -> None:
         self.node.directory.changed(named.ids_of(nodes))
         for role in [role for role in self._bound_wanted if self.node.directory.is_named_only(role)]:
-            self._has_come(role)
+            self.has_come(role)
 
     def home_of(self, role: RoleId) -> str | None:
         if (remote := self.roles.get(role)) is not None:
@@ -103,15 +105,15 @@ class RemoteNodes(PeerLinks):
         known = self.roles.get(role)
         if known is None or known.home != home:  # else calls are under way, which end with it
             self._add(role, home, listed=listed)
-        self._has_come(role)
+        self.has_come(role)
 
     def _add(self, role: RoleId, home: str, *, listed: bool = True) -> None:
         remote = self.roles[role] = RemoteRole(self, role, home, listed=listed)
         self._by_node.setdefault(home, {})[role] = None
         self.node.directory.add_remote(remote)
 
-    def _has_come(self, role: RoleId) -> None:
-        """Go on with the messages that have waited for a role to be on another node."""
+    def has_come(self, role: RoleId) -> None:
+        """Go on with the messages that have waited for a role to be there again."""
         for repeat in self._bound_wanted.pop(role, {}).values():
             repeat()
 
@@ -127,6 +129,8 @@ class RemoteNodes(PeerLinks):
         remote = self.roles.pop(role)
         self._by_node.get(remote.home, {}).pop(role, None)
         remote.mark_lost(error)
+        if owing := [each for each in (*self._stopped.pop(remote.home, ()), remote) if each.owes_answers]:
+            self._stopped[remote.home] = owing
         self.node.directory.remove_remote(remote, error, listeners)
         if self._heard is not None and not self._heard.done():
             self._heard.set_result(None)
@@ -147,7 +151,7 @@ class RemoteNodes(PeerLinks):
                 remote.set_home(to)  # what is under way follows it there
             else:
                 turned = remote.turn(to)
-                self._has_come(role)
+                self.has_come(role)
                 await turned
         await self.subscribed()
 
@@ -217,6 +221,8 @@ class RemoteNodes(PeerLinks):
     def _lose(self, nodes: list[str], why: str) -> tuple[list[RemoteRole], list[str]]:
         directory, gone = self.node.directory, set(nodes)
         bound = [role for node in nodes for role in self._by_node.pop(node, ())]
+        for stopped in [each for node in nodes for each in self._stopped.pop(node, ())]:
+            stopped.cut(why)
         listeners = [each for each in directory if each.watchers or each.declared.inboxes or each.declared.topics]
         lost: list[RemoteRole] = []
         named: list[str] = []

@@ -163,11 +163,20 @@ class RemoteRole:
             return True
         if self.home not in nodes:
             return False
+        self.cut(why)
+        self.check()
+        return False
+
+    @property
+    def owes_answers(self) -> bool:
+        """Whether calls of the role are under way."""
+        return any(isinstance(target, RemoteChannel) and target.under_way for target in self.targets.values())
+
+    def cut(self, why: str) -> None:
+        """Fail what is under way to a lost node, on which the role is no more."""
         error = NodeLost(self.id, why, "unknown")
         for target in (*self.targets.values(), *self._topics):
             target.cut(error)
-        self.check()
-        return False
 
     def lost_error(self, effect: str) -> RoleLost:
         """Return the error for those who reach for the role after it was lost."""
