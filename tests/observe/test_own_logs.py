@@ -101,3 +101,8 @@ def test_the_scores_of_a_single_worker_do_not_pass_for_those_of_the_model(tmp_pa
     assert history.curve("accuracy") == [(1, 0.5), (2, 0.7), (3, 0.6)]
     assert history.last("accuracy") == json.loads((tmp_path / "run/summary.json").read_text())["accuracy"] == 0.6
     assert rc.run_sync(app, engine="sim", checkpoints=tmp_path / "run", resume="best").resumed_round == 2
+
+
+def test_the_summary_leaves_out_a_role_that_ended_at_an_earlier_step(tmp_path):
+    _, summary = run(tmp_path, a=[{"step": 0, "loss": 9.0}, {"step": 1, "loss": 1.0}], b=[{"step": 0, "loss": 5.0}])
+    assert summary["loss"] == 1.0

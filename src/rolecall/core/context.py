@@ -174,7 +174,7 @@ def note_cut(channel: str) -> None:
 T = TypeVar("T")
 
 
-IS_CANCELLED: ContextVar[Callable[[], bool]] = ContextVar("rolecall_is_cancelled", default=bool)
+IS_CANCELLED: ContextVar[Callable[[], bool]] = ContextVar("rolecall_is_cancelled", default=lambda: False)
 """In a function given to `compute`: tells whether asyncio has cancelled the task that waits for it."""
 
 

@@ -48,24 +48,24 @@ class _Unhosted:
 
 def _keep_channels(cls: type) -> None:
     """Let an undecorated override of a channel stay that channel."""
+
+    def declare(name: str, channel: Channel[Any, Any]) -> None:
+        channel.__set_name__(cls, name)
+        setattr(cls, name, channel)
+
     for name, value in list(vars(cls).items()):
-        if isinstance(value, Channel) and value.name != name:  # `collect = train`: one handler, two channels
-            value = value.overridden(value.handler)
-            value.__set_name__(cls, name)
-            setattr(cls, name, value)
         inherited = next((vars(base)[name] for base in cls.__mro__[1:] if name in vars(base)), None)
-        if isinstance(inherited, Channel) and callable(value) and not isinstance(value, Channel):
-            channel = inherited.overridden(value)
-            channel.__set_name__(cls, name)
-            setattr(cls, name, channel)
+        if isinstance(value, Channel):
+            if value.name != name:  # `collect = train`: one handler, two channels
+                declare(name, value.overridden(value.handler))
+        elif isinstance(inherited, Channel) and callable(value):
+            declare(name, inherited.overridden(value))
     for base in cls.__mro__[1:] if len(cls.__bases__) > 1 else ():  # a mixin does not inherit what it overrides
         for name, inherited in vars(base).items():
             if isinstance(inherited, Channel):
                 value = next(vars(each)[name] for each in cls.__mro__ if name in vars(each))
                 if inspect.iscoroutinefunction(value) or inspect.isasyncgenfunction(value):
-                    channel = inherited.overridden(value)
-                    channel.__set_name__(cls, name)
-                    setattr(cls, name, channel)
+                    declare(name, inherited.overridden(value))
 
 
 class Role(Configurable, metaclass=ABCMeta):

@@ -223,9 +223,11 @@ def _converted(value: Any, key: str, item_type: Any, place: str) -> Any:
     if op == "contains":
         kind = next(iter(typing.get_args(_without_none(kind))), Any)
     try:
-        if op == "in":
-            is_listed = isinstance(value, list | tuple | set | frozenset | Mapping)  # unlike text or a range
-            return value if not is_listed else [msgspec.convert(option, kind) for option in value]
+        if op == "in" and isinstance(value, list | tuple | set | frozenset | Mapping):
+            options = [msgspec.convert(option, kind) for option in value]
+            return options if isinstance(value, list | tuple) else frozenset(options)
+        if op == "in":  # text or a range
+            return value
         return msgspec.convert(value, kind)
     except (msgspec.ValidationError, TypeError, NameError):  # it is compared as it is
         return value

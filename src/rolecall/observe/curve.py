@@ -48,10 +48,10 @@ class _Track:
 
     def __init__(self, clock: str) -> None:
         self.roles: dict[RoleId, tuple[float | None, float, float]] = {}
-        """The last value of each role, between its round, if it has one, and its weight."""
+        """The last value of each role, between its round or step, if it has one, and its weight."""
         self.has_number = False
         """Whether anything but NaN was logged."""
-        self._ends_with_round = False
+        self._ends_counted = False
         self._begin(clock)
 
     def _begin(self, clock: str) -> None:
@@ -63,12 +63,12 @@ class _Track:
 
     def add(self, role: RoleId, clock: str, x: float, value: float, weight: float) -> None:
         self.has_number |= not math.isnan(value)
-        self._ends_with_round = clock == "round"
-        round, before = x if clock == "round" else None, self.roles.get(role, (None,))[0]
-        if round is None or before is None or round >= before:
-            self.roles[role] = round, value, weight
-        if self.clock == "time_s" != clock:  # as after a test of the untrained model
+        if self.clock == "time_s" and clock != "time_s":  # as after a test of the untrained model
             self._begin(clock)
+        self._ends_counted = clock == self.clock and clock != "time_s"
+        before = self.roles.get(role, (None,))[0]
+        if clock != "round" or before is None or x >= before or not self._ends_counted:  # steps may begin again
+            self.roles[role] = x if self._ends_counted else None, value, weight
         if clock != self.clock:
             return
         if x not in self.sums:
@@ -89,10 +89,9 @@ class _Track:
         return sorted((x, total / count) for x, (total, count) in self.sums.items())
 
     def last(self) -> float:
-        """Return the mean of the roles' last values; if these have rounds, of those in the highest round."""
-        rounds = [round for round, _, _ in self.roles.values() if round is not None and self._ends_with_round]
-        newest = max(rounds, default=None)
-        found = [(value, weight) for round, value, weight in self.roles.values() if round == newest]
+        """Return the mean of the roles' last values; if these have rounds or steps, of the roles that got furthest."""
+        newest = max((x for x, _, _ in self.roles.values() if x is not None and self._ends_counted), default=None)
+        found = [(value, weight) for x, value, weight in self.roles.values() if x == newest]
         return sum(value * weight for value, weight in found) / sum(weight for _, weight in found)
 
 

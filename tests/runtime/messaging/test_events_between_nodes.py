@@ -189,3 +189,78 @@ class Taker(rc.Role):
 
 def test_an_inbox_does_not_wait_for_a_source_that_is_no_id():
     assert rc.run_sync(pair(rc.RoleSpec(Taker), rc.RoleSpec(Source)), engine="sim").last("refused")
+
+
+class LateReader(rc.Role):
+    sources: rc.Group[Leaver] = rc.many()
+
+    async def main(self) -> None:
+        async with self.sources.subscribe(Leaver.made) as events:
+            await anyio.sleep(4)
+            self.log(members=len(self.sources), events=len([number async for _, number in events]))
+
+
+def test_a_role_leaves_its_groups_although_its_events_are_not_taken_yet():
+    history = rc.run_sync(pair(rc.RoleSpec(LateReader), rc.RoleSpec(Leaver, {"count": 70})), engine="sim")
+    assert history.metrics[-1].values == {"members": 0, "events": 70}
+
+
+class Heavy(rc.Role):
+    made = rc.Topic(bytes)
+
+    async def main(self) -> None:
+        await anyio.sleep(1)
+        await self.made.emit(bytes(30_000_000))
+        self.leave()
+
+
+class HeavyReader(rc.Role):
+    sources: rc.Group[Heavy] = rc.many()
+
+    async def main(self) -> None:
+        async with self.sources.subscribe(Heavy.made) as events:
+            self.log(events=len([event async for event in events]))
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_the_wait_for_the_last_events_of_a_role_ends_when_they_arrive_or_its_node_is_lost(crashes):
+    async def main():
+        async with rc.simulation(pair(rc.RoleSpec(HeavyReader), rc.RoleSpec(Heavy), "4g")) as sim:
+            if crashes:
+                sim.at(3).crash("b1")
+            return await sim.finished()
+
+    assert rc.simulate(main, seed=1).last("events") == (0 if crashes else 1)
+
+
+class Mover(rc.Role):
+    made = rc.Topic(bytes)
+
+    @rc.service
+    async def emit(self) -> None:
+        for _ in range(3):
+            await self.made.emit(bytes(2_000_000))
+
+
+class MoveAsker(rc.Role):
+    sources: rc.Group[Mover] = rc.many()
+    node: rc.NodeRole = rc.one()
+
+    @sources.on(Mover.made)
+    async def on_made(self, source: rc.RoleId, event: bytes) -> None:
+        self.log(size=len(event))
+
+    async def main(self) -> None:
+        await self.sources.call(Mover.emit)
+        await self.node.move(rc.RoleId("b1/source"), "b2")
+        await anyio.sleep(30)
+
+
+def test_large_events_that_are_on_their_way_when_their_source_moves_arrive():
+    app = rc.App(
+        name="test",
+        nodes={name: rc.NodeSpec(network="4g") for name in ("a", "b1", "b2")},
+        roles={"a": {"subscriber": rc.RoleSpec(MoveAsker)}, "b1": {"source": rc.RoleSpec(Mover)}},
+        relationships={"a": {"sources": "b1/source", "node": "b1/node"}, "b1/node": {"manager": "a/subscriber"}},
+    )
+    assert [metric.values.get("size") for metric in rc.run_sync(app, engine="sim").metrics] == [2_000_000] * 3

@@ -33,8 +33,6 @@ from rolecall.runtime.messaging.mailbox import Mailbox
 TEARDOWN_S = 10.0
 ABANDON_S = 20.0
 """How long a role that stops waits for a thread that ignores its cancellation."""
-DELIVER_S = 30.0
-"""How long a role that leaves waits until subscribers on other nodes have its events."""
 WITHDRAW_S = 30.0
 """How long the main routine and the calls of a role that is to move may take to end, while it works as ever."""
 QUIET_S = 10.0
@@ -50,7 +48,6 @@ class RoleLifecycle(ABC):
         "_end",
         "_ended_",
         "_keeper",
-        "_lingers",
         "_main_ended",
         "_main_over",
         "_main_paused_",
@@ -114,7 +111,7 @@ class RoleLifecycle(ABC):
         self.why_lost = WHY_STOPPED
         self._tasks: TaskGroup | None = None
         self._keeper: asyncio.Task[Any] | None = None
-        self._begun = self._lingers = False
+        self._begun = False
         self._early: tuple[tuple[Callable[[], Coroutine[Any, Any, Any]], str], ...] = ()
         self._end = LazyEvent()
         self._starting: anyio.CancelScope | None = None
@@ -144,12 +141,8 @@ class RoleLifecycle(ABC):
         """End all calls from and to the role, and its subscriptions."""
 
     @abstractmethod
-    def _has_subscribers(self) -> bool:
-        """Return whether a role on another node gets events of this one."""
-
-    @abstractmethod
-    def _confirm_events(self) -> list[asyncio.Future[None]]:
-        """Return the waits until the role's events have reached their subscribers on other nodes."""
+    def _end_topics(self) -> None:
+        """Tell the subscribers on other nodes that no more events follow."""
 
     @abstractmethod
     def require_allowed(self, caller: RoleId, channel: str) -> None:
@@ -226,10 +219,15 @@ class RoleLifecycle(ABC):
         for scope in self.scopes if self.is_light else ():
             scope.cancel()
 
-    def stop_if_replaced(self) -> None:
-        """Cancel a task that code of the role has made, if the role has failed or moved: a successor has its id."""
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the role has failed or moved, so that a successor may have its id."""
         has_failed = self.status is Status.FAILED and not self._spawned  # its own tasks may still clean up
-        if (has_failed or (self.status is Status.MOVED and self.cleared.is_set())) and self.id.name != NATIVE:
+        return (has_failed or (self.status is Status.MOVED and self.cleared.is_set())) and self.id.name != NATIVE
+
+    def stop_if_replaced(self) -> None:
+        """Cancel a task that code of such a role has made, and that has outlived it."""
+        if self.is_replaced:
             raise asyncio.CancelledError(f"{self.id} has ended here: {self.why_lost}")
 
     def abandon_threads(self) -> None:
@@ -426,7 +424,7 @@ class RoleLifecycle(ABC):
         """Whether the role has no task, no `teardown()` and no element to save."""
         return self.is_light and not self._scopes and type(self.role).teardown is Role.teardown
 
-    async def stop(self, *, delivers_events: bool = False) -> None:
+    async def stop(self) -> None:
         """End the role: what waits is lost, what runs is cancelled, `teardown()` runs, elements are saved."""
         if self.status is Status.STOPPING:
             await self._over.wait()
@@ -434,7 +432,6 @@ class RoleLifecycle(ABC):
             return
         was_set_up = self.status not in (Status.DECLARED, Status.STARTING)
         self._enter(Status.STOPPING)
-        self._lingers = delivers_events and self._has_subscribers()
         if self.has_nothing_to_end:
             self._close(WHY_STOPPED, RoleLost)
         else:
@@ -442,25 +439,10 @@ class RoleLifecycle(ABC):
                 await self._end_tasks(WHY_STOPPED)
                 if was_set_up:
                     await self._tear_down()
-        if self._lingers:
-            await self._deliver_events()
         if not self.status.over:
+            if not self.node.directory.closing:
+                self._end_topics()
             self._enter(Status.STOPPED)
-
-    async def _deliver_events(self) -> None:
-        """Tell the others of the role's end only after its events, which the news would overtake."""
-        if waits := self._confirm_events():
-            with anyio.CancelScope(shield=True):
-                await asyncio.wait(waits, timeout=DELIVER_S)
-        if self._lingers and not all(wait.done() for wait in waits):
-            text = f"it leaves with events that a subscriber has not taken in {DELIVER_S:g} s; they may be lost"
-            self.node.log("warning", self.id, text)
-        self._stop_lingering()
-
-    def _stop_lingering(self) -> None:
-        if self._lingers:
-            self._lingers = False
-            self.node.role_ended(self.id)
 
     async def fail(self, why: str) -> None:
         """End the role because it cannot go on."""
@@ -473,7 +455,6 @@ class RoleLifecycle(ABC):
         """End at once and without teardown, as in a crash."""
         self.node_lost = error_class is not RoleLost
         self._close(why, error_class)
-        self._stop_lingering()
         self._enter(Status.FAILED)
 
     async def _end_tasks(self, why: str) -> None:
@@ -501,8 +482,7 @@ class RoleLifecycle(ABC):
             self._starting.cancel()
         self._close_messages(why, error_class)
         self._set_end()
-        if not self._lingers:
-            self.node.role_ended(self.id)
+        self.node.role_ended(self.id)
         self._resumed.set()
 
     async def _tear_down(self) -> None:

@@ -150,9 +150,9 @@ class _TopicHandler:
         """
         for source in [source for source in self._sources if source not in members]:
             if self._sources.pop(source):
-                with contextlib.suppress(RolecallError):  # it has ended
+                with contextlib.suppress(RolecallError):  # it has ended, and its last events are still handled
                     self._instance.node.directory.topic(source, self._topic).detach(self._sink)
-            self._sink.leave(source)
+                    self._sink.leave(source)
         for source in members:
             if source in self._sources:
                 continue

@@ -379,11 +379,9 @@ class RoleInstance(ElementOwner):
     def _report_unsaved(self, cause: Exception) -> None:
         report_unsaved(self, self.hosting.elements, cause)
 
-    def _has_subscribers(self) -> bool:
-        return any(topic.has_remote_subscribers for topic in self._topics.values())
-
-    def _confirm_events(self) -> list[asyncio.Future[None]]:
-        return [wait for topic in self._topics.values() for wait in topic.confirm()]
+    def _end_topics(self) -> None:
+        for topic in self._topics.values():
+            topic.end()
 
     def _close_messages(self, why: str, error_class: type[RoleLost]) -> None:
         for invocation in list(self.started):
@@ -581,10 +579,11 @@ class RoleInstance(ElementOwner):
         return await start_task(self, self.mailboxes[name], args, kwargs)
 
     def leave(self) -> None:
-        self.node.on_loop(self.node.spawn, partial(self.stop, delivers_events=True), f"stop {self.id}")
+        self.node.on_loop(self.node.spawn, self.stop, f"stop {self.id}")
 
     def record(self, values: dict[str, MetricValue]) -> None:
-        self.stop_if_replaced()
+        if self.is_replaced:
+            return
         if self.node.round_watcher is not None:
             self.node.on_loop(self.node.round_watcher.on_metric, self, values)
         self.node.on_loop(self.node.observe, Metric(self.node.time_s, self.id, values))

@@ -50,8 +50,11 @@ class Sink(Protocol):
     def topic_moved(self) -> bool:
         """Tell a subscriber on another node to subscribe where the topic is now; return False for one here."""
 
-    def confirm(self) -> asyncio.Future[None] | None:
-        """Return the wait until the events that are on their way to another node are in the subscriber's queue."""
+    def end(self) -> None:
+        """Tell a subscriber on another node, after the events so far, that the source has stopped."""
+
+    def defer_loss(self, source: RoleId) -> Callable[[], None]:
+        """Expect events of a source that has stopped, until the returned function is called."""
 
 
 class TopicSource(Protocol):
@@ -75,9 +78,12 @@ class LocalSink:
         """See `Sink`."""
         return False
 
-    def confirm(self) -> asyncio.Future[None] | None:
+    def end(self) -> None:
         """See `Sink`."""
-        return None
+
+    def defer_loss(self, source: RoleId) -> Callable[[], None]:
+        """See `Sink`."""
+        return lambda: None
 
 
 class HeldSink(LocalSink):
@@ -167,11 +173,6 @@ class LocalTopic(TopicEnd[T], Generic[T]):
         """Whether any role gets its events."""
         return bool(self._sinks)
 
-    @property
-    def has_remote_subscribers(self) -> bool:
-        """Whether its events go to another host."""
-        return not all(isinstance(sink, LocalSink) for sink in self._sinks)
-
     def attach(self, sink: Sink, condition: Conditions | None) -> None:
         """Add a subscriber; one that comes from another node goes on where it was."""
         before = [held for held in self._held() if held.is_for(sink, condition)]
@@ -189,9 +190,11 @@ class LocalTopic(TopicEnd[T], Generic[T]):
             del self._sinks[held]
             held.pass_on(None)
 
-    def confirm(self) -> list[asyncio.Future[None]]:
-        """Return the waits until the subscribers on other nodes have all events."""
-        return [wait for sink in list(self._sinks) if (wait := sink.confirm()) is not None]
+    def end(self) -> None:
+        """Mark the end of the events for the subscribers on other nodes."""
+        sinks, self._sinks = self._sinks, {}
+        for sink in sinks:
+            sink.end()
 
     def _held(self) -> list[HeldSink]:
         return [sink for sink in self._sinks if isinstance(sink, HeldSink)]
@@ -298,6 +301,7 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
         self.subscriber, self.capacity, self.overflow = host.id, capacity, overflow
         self._attached: list[RoleId] = []
         self._lost: dict[RoleId, errors.RoleLost] = {}
+        self._deferred: dict[RoleId, errors.RoleLost | None] = {}
         self._entered = False
 
     def offer(self, source: RoleId, item: T, size: int) -> QueueAdmission | None:
@@ -306,11 +310,23 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
 
     def mark_lost(self, source: RoleId, error: errors.RoleLost) -> None:
         """Fail the readers that wait for an event of a role that has ended."""
-        if source in self._sources:
+        if source in self._deferred:
+            self._deferred[source] = error
+        elif source in self._sources:
             self._lost[source] = error
             self._buffer.mark_lost(source, error)
             if len(self._lost) == len(self._sources):
                 self._buffer.mark_lost(None, error)
+
+    def defer_loss(self, source: RoleId) -> Callable[[], None]:
+        """See `Sink`."""
+
+        def end() -> None:
+            if (error := self._deferred.pop(source, None)) is not None:
+                self.mark_lost(source, error)
+
+        self._deferred[source] = None
+        return end
 
     def leave(self) -> None:
         """End the subscription and unblock the emitters that wait for room in it."""
@@ -322,20 +338,28 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
         self._buffer.drop_waiting()
         self._entered = False
 
-    async def __aenter__(self) -> Self:
-        self._host.watchers[self] = None
-        self._entered = True
+    def enter(self) -> dict[asyncio.Future[None], RoleId]:
+        """Subscribe, and return the waits until the sources on other nodes know of it."""
         waits: dict[asyncio.Future[None], RoleId] = {}
         try:
             for source in self._sources:
                 if (wait := self._find(source, self._topic).attach(self, self._condition)) is not None:
                     waits[wait] = source
                 self._attached.append(source)
-            if waits:
-                await asyncio.wait(waits, timeout=SUBSCRIBE_S)
-        except BaseException:
+        except errors.RolecallError:
             self.leave()
             raise
+        self._host.watchers[self] = None
+        self._entered = True
+        return waits
+
+    async def __aenter__(self) -> Self:
+        if waits := self.enter():
+            try:
+                await asyncio.wait(waits, timeout=SUBSCRIBE_S)
+            except asyncio.CancelledError:
+                self.leave()
+                raise
         if silent := [source for wait, source in waits.items() if not wait.done()]:
             text = f"{silent[0]} has not confirmed it within {SUBSCRIBE_S:g} s; its events are missed until it has"
             self._host.node.log("warning", self.label, text)

@@ -16,15 +16,7 @@ from rolecall.core.context import chain
 from rolecall.core.errors import DeadlineExceeded, NodeLost, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
 from rolecall.runtime.messaging.failures import from_wire
-from rolecall.runtime.messaging.invocation import (
-    BLOCKED,
-    ENDED,
-    RUNNING,
-    WHY_STOPPED,
-    CallTarget,
-    Invocation,
-    NodeServices,
-)
+from rolecall.runtime.messaging.invocation import BLOCKED, ENDED, RUNNING, CallTarget, Invocation, NodeServices
 from rolecall.runtime.remote.inboxes import MOVED
 from rolecall.runtime.remote.sending import OrderedSender, PeerLinks
 from rolecall.wire import ArgsCodec, Codec, Segment, decode
@@ -332,15 +324,14 @@ class RemoteChannel(CallTarget):
                 else:
                     invocation.items.arrived(item)
 
-    def close(self, error_class: type[RoleLost], why: str, held: Sequence[Invocation]) -> None:
+    def close(self, error_class: type[RoleLost], why: str, held: Sequence[Invocation], *, has_stopped: bool) -> None:
         """End every message, since the other side is gone; those that may be repeated wait until it is there again.
 
         `held` are the messages that its lines have kept. After a clean stop, the calls that were sent stay under way:
         the node answers each of them, and the news of the stop may have overtaken a result.
         """
         self.closed = True
-        is_answered = why == WHY_STOPPED and not issubclass(error_class, NodeLost)
-        ended = [number for number, call in self.under_way.items() if not (is_answered and call.state == RUNNING)]
+        ended = [number for number, call in self.under_way.items() if not (has_stopped and call.state == RUNNING)]
         under_way = [self.under_way.pop(number) for number in ended]
         for number in ended:
             self._network.forget(number)

@@ -11,7 +11,7 @@ from rolecall.core.channels import Channel, Inbox
 from rolecall.core.errors import NodeLost, RoleLost
 from rolecall.core.ids import RoleId
 from rolecall.core.topics import Topic
-from rolecall.runtime.messaging.invocation import Invocation
+from rolecall.runtime.messaging.invocation import WHY_STOPPED, Invocation
 from rolecall.runtime.remote.client import RemoteChannel
 from rolecall.runtime.remote.inboxes import RemoteInbox
 from rolecall.runtime.remote.sending import OrderedSender, PeerLinks
@@ -169,8 +169,8 @@ class RemoteRole:
 
     @property
     def owes_answers(self) -> bool:
-        """Whether calls of the role are under way."""
-        return any(isinstance(target, RemoteChannel) and target.under_way for target in self.targets.values())
+        """Whether answers or events of the role may come."""
+        return any(target.under_way for target in (*self.targets.values(), *self._topics))
 
     def cut(self, why: str) -> None:
         """Fail what is under way to a lost node, on which the role is no more."""
@@ -186,6 +186,7 @@ class RemoteRole:
     def mark_lost(self, error: RoleLost) -> None:
         """End every message under way to the role."""
         self.lost = error
+        has_stopped = error.why == WHY_STOPPED and not isinstance(error, NodeLost) and self.next is None
         if self.next is not None:
             self.network.turning -= 1
         self._has_turned()
@@ -194,6 +195,7 @@ class RemoteRole:
             if isinstance(target, RemoteInbox):
                 target.close(error)
             else:
-                target.close(type(error), error.why, [message for message in held if message.target is target])
+                own = [message for message in held if message.target is target]
+                target.close(type(error), error.why, own, has_stopped=has_stopped)
         for topic in self._topics:
-            topic.close()
+            topic.close(has_stopped=has_stopped)

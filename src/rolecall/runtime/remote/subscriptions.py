@@ -34,12 +34,12 @@ GRANT = 8
 class RemoteSubscriber:
     """A subscriber on another node, at the topic: sends what it has credit for, keeps a bounded number beyond.
 
-    `ended` is called once no more will come, since one of the two roles has moved.
+    `ended` is called once no more will come, since one of the two roles has moved, or the source has stopped.
     """
 
     __slots__ = (
-        "_credit", "_delivered", "_ended", "_ends", "_event", "_kept", "_network", "_peer", "capacity", "condition",
-        "overflow", "subscriber", "topic",
+        "_credit", "_ended", "_ends", "_event", "_kept", "_network", "_peer", "capacity", "condition", "overflow",
+        "subscriber", "topic",
     )  # fmt: skip
 
     def __init__(self, network: PeerLinks, peer: str, frame: f.SubscribeFrame, ended: Callable[[], object]) -> None:
@@ -53,7 +53,6 @@ class RemoteSubscriber:
         self.condition: Conditions | None = Conditions(where) if where else None
         self._credit, self._ends = WINDOW, False
         self._kept: list[_Kept] | None = None
-        self._delivered: asyncio.Future[None] | None = None
 
     @property
     def label(self) -> str:
@@ -91,8 +90,12 @@ class RemoteSubscriber:
             for segments, _ in self._kept or ()
         ]
         self.close()
-        self._end()
+        self.end()
         return kept
+
+    def defer_loss(self, source: RoleId) -> Callable[[], None]:
+        """See `Sink`; a subscriber on another node learns of losses by itself."""
+        return lambda: None
 
     def topic_moved(self) -> bool:
         """Follow a topic that stays on this host, as a local subscriber does; else end, and return True."""
@@ -100,23 +103,10 @@ class RemoteSubscriber:
         if directory.remote(role) is None:
             self.topic = directory.local_topic(role, self.topic.name)
             return False
-        self._end()
+        self.end()
         return True
 
-    def confirm(self) -> asyncio.Future[None] | None:
-        """See `Sink`. A second `Subscribed` asks for the credit of every event, so the window shows when all are in."""
-        if self._credit >= WINDOW and not self._kept:
-            return None
-        self._delivered = asyncio.get_running_loop().create_future()
-        self._network.send(self._peer, f.SubscribedFrame(self._event.id))
-        return self._delivered
-
-    def _end_confirming(self) -> None:
-        delivered, self._delivered = self._delivered, None
-        if delivered is not None:
-            delivered.set_result(None)
-
-    def _end(self) -> None:
+    def end(self) -> None:
         """Send what is kept, and then that no more will come from here."""
         self._ends, self._credit = True, self._credit + len(self._kept or ())
         self.grant(0)
@@ -134,8 +124,6 @@ class RemoteSubscriber:
             self._kept.pop(0)
             if waiting is not None and not waiting.done():
                 waiting.set_result(None)
-        if self._credit >= WINDOW and not self._kept:
-            self._end_confirming()
         if self._ends and not self._kept:
             self._ends = False
             self._network.send(self._peer, moved(self._event.id, self.topic.role, self.label))
@@ -147,7 +135,6 @@ class RemoteSubscriber:
             if waiting is not None and not waiting.done():
                 waiting.set_result(None)
         self._kept = None
-        self._end_confirming()
 
     def _wait(self, segments: list[Segment]) -> QueueAdmission:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -209,12 +196,15 @@ class RemoteTopic:
             if tell:
                 self._network.send(self._host, f.UnsubscribeFrame(found.number))
 
-    def close(self) -> None:
-        """Expect no more events: the role is gone."""
+    def close(self, *, has_stopped: bool = False) -> None:
+        """Take note that the role is gone. The news of a clean stop may overtake its events, whose end is marked."""
         for own in self._subscriptions:
-            self._network.forget(own.number)
             self._network.settled(own.number)
-        self._subscriptions = ()
+            if has_stopped and not own.ended:
+                own.on_end = own.sink.defer_loss(self._role)
+            else:
+                self._network.forget(own.number)
+        self._subscriptions = tuple(own for own in self._subscriptions if own.on_end is not None)
 
     def event(self, number: int, segments: Sequence[memoryview]) -> None:
         """Pass an event to its sink, and give credit for another when it is taken in."""
@@ -236,12 +226,8 @@ class RemoteTopic:
             admission.future.add_done_callback(lambda _: self._credit(own))
 
     def subscribed(self, number: int) -> None:
-        """Take note that the other side has a subscription; the second time, give credit for each event at once."""
+        """Take note that the other side has a subscription."""
         self._network.settled(number)
-        for own in self._subscriptions:
-            if own.number == number:
-                own.grant = GRANT if own.grant is None else 1
-                self._credit(own, 0)
 
     @property
     def under_way(self) -> bool:
@@ -265,27 +251,28 @@ class RemoteTopic:
 
     def failed(self, number: int, error: f.WireError) -> None:
         """Say that a subscription was refused; where one of the two roles has moved, note that no more events come."""
-        if error.type == MOVED:
-            self._ended(number)
-            return
-        self._network.settled(number)
-        node = next((own.node for own in self._subscriptions if own.number == number), self._network.node)
-        node.dead_letter("subscription", self._role, self.declaration.name, from_wire(error))
+        own = next((own for own in self._subscriptions if own.number == number), None)
+        if error.type != MOVED and (own is None or own.on_end is None):
+            node = self._network.node if own is None else own.node
+            node.dead_letter("subscription", self._role, self.declaration.name, from_wire(error))
+        self._ended(number)
 
     def _ended(self, number: int) -> None:
         self._network.forget(number)
         for own in self._subscriptions:
             if own.number == number:
                 own.ended = True
+                if own.on_end is not None:
+                    own.on_end()
                 subscriber = self._network.node.directory.get(own.sink.subscriber)
                 if subscriber is None or subscriber.node is not own.node:  # it has moved, not this topic
                     self._subscriptions = tuple(other for other in self._subscriptions if other is not own)
         self._network.settled(number)
         self._network.check(self._role)
 
-    def _credit(self, own: _Subscription, taken: int = 1) -> None:
-        own.owed += taken
-        if own.owed >= (own.grant or GRANT) and own in self._subscriptions and not own.ended:
+    def _credit(self, own: _Subscription) -> None:
+        own.owed += 1
+        if own.owed >= GRANT and own in self._subscriptions and not own.ended:
             self._network.send(self._host, f.EventCreditFrame(own.number, own.owed))
             own.owed = 0
 
@@ -293,16 +280,16 @@ class RemoteTopic:
 class _Subscription:
     """A sink here with its node, the number of its subscription, and the events taken without giving credit.
 
-    `ended` says that no more events come, since one of the two roles is on another node now. `grant` is how many
-    events get their credit together, once the subscription is acknowledged.
+    `ended` says that no more events come, since one of the two roles is on another node now or has stopped.
+    `on_end` is called then, if the news of the stop has come first.
     """
 
-    __slots__ = ("condition", "ended", "grant", "node", "number", "owed", "sink")
+    __slots__ = ("condition", "ended", "node", "number", "on_end", "owed", "sink")
 
     def __init__(self, sink: Sink, number: int, condition: Conditions | None, node: LocalNode) -> None:
         self.sink, self.number, self.condition, self.node = sink, number, condition, node
         self.owed, self.ended = 0, False
-        self.grant: int | None = None
+        self.on_end: Callable[[], None] | None = None
 
 
 # ------------------------------------------------------------------------------------------------- streams and progress

@@ -155,8 +155,8 @@ _FLOWS: Final[dict[type[f.Frame], Callable[[Any], tuple[Flow, ...]]]] = {
     f.GroupPayloadFrame: lambda frame: _members(frame, "call"),
     f.CancelFrame: lambda frame: (("call", frame.id), ("member", frame.id)),
     **dict.fromkeys(
-        (f.ReplyFrame, f.FailedFrame, f.ProgressFrame, f.ItemFrame, f.CancelledFrame),
-        lambda frame: (("answer", frame.id),),
+        (f.ReplyFrame, f.ProgressFrame, f.ItemFrame, f.CancelledFrame), lambda frame: (("answer", frame.id),)
     ),
     **dict.fromkeys((f.SubscribedFrame, f.EventFrame), lambda frame: (("event", frame.id),)),
+    f.FailedFrame: lambda frame: (("answer", frame.id), ("event", frame.id)),  # it also ends a subscription
 }

@@ -6,7 +6,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import anyio
 import numpy as np
@@ -100,7 +100,8 @@ class LossSelector(_ShareSelector):
     async def select(self, round: int, clients: list[rc.RoleId]) -> list[rc.RoleId]:
         if new := [who for who in self.trainers if who not in self._subscribed]:  # `setup` would not wait for them
             events = self.trainers.only(new).subscribe(Worker.trained, capacity=len(new), overflow="latest")
-            self._subscriptions = (*self._subscriptions, await self._stack.enter_async_context(events))
+            cast(Any, self._stack.push_async_exit(events)).enter()  # without waiting for a client that may hang
+            self._subscriptions = (*self._subscriptions, events)
             self._subscribed = self._subscribed.union(new)
         losses: dict[rc.RoleId, float] = {}
         for source, loss in self._read_losses().items():
