@@ -198,9 +198,12 @@ class Checkpointer:
 
     def _warn_of_change(self, record: Audited) -> None:
         """Warn of the first change to the application's roles or relationships."""
-        is_own = record.facts.get("role") in self._run.roles
-        if not self._is_changed and (record.what == "relate" or (record.what in ("stop", "assign") and is_own)):
-            self._is_changed, changed = True, record.facts["role"] if is_own else record.node
+        if self._is_changed or record.what not in ("relate", "stop", "assign"):
+            return
+        role = str(record.facts.get("role"))
+        is_own = "/" in role and role in self._run.roles
+        if is_own or record.what == "relate":
+            self._is_changed, changed = True, role if is_own else record.node
             text = "checkpoints: a resume undoes the %s of %s, and any later such change. Change the application too."
             logger.warning(text, record.what, changed)
 
