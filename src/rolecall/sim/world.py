@@ -20,6 +20,7 @@ from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.directory import DormantNodes
 from rolecall.runtime.messaging.invocation import WHY_STOPPED
+from rolecall.runtime.messaging.topics import SUBSCRIBE_S
 from rolecall.sim.faults.faults import StateKind
 from rolecall.sim.idle import IdleClients, SimulatedLinks
 from rolecall.sim.log import EventLog
@@ -319,9 +320,9 @@ class World:
         """Wait until what `introduce` has just announced has arrived, and the handlers there have subscribed."""
         audience = self.roles.find_audience(name)
         await asyncio.sleep(max((self.network.model.round_trip_s(name, each.name) for each in audience), default=0))
-        for other in audience:
-            if other.alive:
-                with anyio.move_on_after(self.limits.heartbeat_timeout_s):  # it may crash meanwhile
+        with anyio.move_on_after(SUBSCRIBE_S):  # any of them may be cut off
+            for other in audience:
+                if other.alive:
                     await other.links.network.subscribed()
 
     def announce_loss(self, name: str, why: str) -> None:
@@ -364,7 +365,7 @@ class World:
     def _role_ended(self, node: SimulatedNode, role: RoleId) -> None:
         self.roles.remove(role)
         if not self._closing and not node.directory.closing:
-            loss = self.roles.losses[role] = node.directory.loss(role) or RoleLost(role, "it has stopped", "none")
+            loss = self.roles.losses[role] = node.directory.loss(role) or RoleLost(role, WHY_STOPPED, "none")
             self._announce(node.name, self._unbind, role, loss, node.name)
 
     def _unbind(self, other: SimulatedNode, role: RoleId, loss: RoleLost, home: str) -> None:

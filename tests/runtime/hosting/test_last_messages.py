@@ -144,3 +144,72 @@ def test_a_handler_misses_no_event_of_roles_that_are_assigned_under_one_name(hom
         name="test", nodes={name: rc.NodeSpec(network="4g") for name in "ab"}, roles=roles, relationships=related
     )
     assert [metric.values["life"] for metric in rc.run_sync(app, engine="sim").metrics] == [0, 1, 2]
+
+
+class Quitter(Worker):
+    async def main(self) -> None:
+        await anyio.sleep(3)
+        self.leave()
+
+
+class LateCaller(Caller):
+    async def main(self) -> None:
+        await anyio.sleep(2.9)
+        await super().main()
+
+
+def test_a_call_that_never_left_fails_although_its_role_has_stopped_cleanly():
+    async def main():
+        app = build(rc.RoleSpec(LateCaller, {"how": "1"}), rc.RoleSpec(Quitter), on_failure="resign")
+        async with rc.simulation(app) as sim:
+            sim.at(1).cut("a", "b", how="silence")
+            return await sim.finished()
+
+    assert rc.simulate(main, seed=1).last("got") == "NodeLost none"
+
+
+class Emitter(rc.Role):
+    made = rc.Topic(int)
+
+    @rc.service
+    async def emit(self) -> None:
+        await self.made.emit(1)
+
+
+class LateListener(rc.Role):
+    node: rc.NodeRole = rc.one()
+    sources: rc.Group[Emitter] = rc.many(optional=True)
+
+    @sources.on(Emitter.made)
+    async def on_made(self, source: rc.RoleId, number: int) -> None:
+        self.log(number=number)
+
+    async def main(self) -> None:
+        await anyio.sleep(5)
+        await self.node.relate("sources", ["b/source"], self.id)
+        await anyio.sleep(20)
+        await self.sources.call(Emitter.emit)
+        await anyio.sleep(5)
+
+
+class Replacer(rc.Role):
+    node: rc.NodeRole = rc.one()
+
+    async def main(self) -> None:
+        await anyio.sleep(5.01)
+        await self.node.stop(rc.RoleId("b/source"))
+        await self.node.assign(rc.RoleSpec(Emitter), "source")
+
+
+def test_a_subscription_that_reaches_the_successor_of_its_source_does_not_double_the_events():
+    related = {"a/own": {"node": "a/node"}, "b/own": {"node": "b/node"}}
+    app = rc.App(
+        name="test",
+        nodes={"a": rc.NodeSpec(network="wan"), "b": rc.NodeSpec()},
+        roles={
+            "a": {"own": rc.RoleSpec(LateListener)},
+            "b": {"source": rc.RoleSpec(Emitter), "own": rc.RoleSpec(Replacer)},
+        },
+        relationships=related | {f"{node}/node": {"manager": f"{node}/own"} for node in "ab"},
+    )
+    assert len(rc.run_sync(app, engine="sim").metrics) == 1

@@ -439,9 +439,9 @@ class RoleLifecycle(ABC):
                 await self._end_tasks(WHY_STOPPED)
                 if was_set_up:
                     await self._tear_down()
+        if not self.node.directory.closing and not self.node_lost:
+            self._end_topics()
         if not self.status.over:
-            if not self.node.directory.closing:
-                self._end_topics()
             self._enter(Status.STOPPED)
 
     async def fail(self, why: str) -> None:

@@ -361,7 +361,7 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
                 self.leave()
                 raise
         if silent := [source for wait, source in waits.items() if not wait.done()]:
-            text = f"{silent[0]} has not confirmed it within {SUBSCRIBE_S:g} s; its events are missed until it has"
+            text = f"{silent[0]} has not confirmed it within {SUBSCRIBE_S:g} s; events that it emits before are missed"
             self._host.node.log("warning", self.label, text)
         return self
 

@@ -343,11 +343,11 @@ class RemoteChannel(CallTarget):
                 invocation.mark_lost(why, error_class)
 
     def cut(self, error: NodeLost) -> None:
-        """Fail the messages under way to a node that the role has left, and that is lost; the role goes on."""
+        """Fail the messages under way to a node that is lost, after the role has moved from it or stopped."""
         under_way, self.under_way = self.under_way, {}
         for number, invocation in under_way.items():
             self._network.forget(number)
-            if invocation.state == BLOCKED:  # it was only announced
+            if invocation.state == BLOCKED and not self.closed:  # it was only announced
                 self.line(invocation.caller).take_back(invocation)
             else:
                 invocation.mark_lost(error.why, NodeLost)

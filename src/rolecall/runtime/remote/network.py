@@ -108,6 +108,9 @@ class RemoteNodes(PeerLinks):
         self.has_come(role)
 
     def _add(self, role: RoleId, home: str, *, listed: bool = True) -> None:
+        for stopped in self._stopped.get(home, ()):
+            if stopped.id == role:
+                stopped.give_up_events()
         remote = self.roles[role] = RemoteRole(self, role, home, listed=listed)
         self._by_node.setdefault(home, {})[role] = None
         self.node.directory.add_remote(remote)

@@ -172,6 +172,11 @@ class RemoteRole:
         """Whether answers or events of the role may come."""
         return any(target.under_way for target in (*self.targets.values(), *self._topics))
 
+    def give_up_events(self) -> None:
+        """See `RemoteTopic.give_up`."""
+        for topic in self._topics:
+            topic.give_up()
+
     def cut(self, why: str) -> None:
         """Fail what is under way to a lost node, on which the role is no more."""
         error = NodeLost(self.id, why, "unknown")

@@ -243,6 +243,13 @@ class RemoteTopic:
         for own in self._subscriptions:
             self._ended(own.number)
 
+    def give_up(self) -> None:
+        """Wait no longer for the last events of a stopped role: a subscription may have reached its successor."""
+        for own in self._subscriptions:
+            if not own.ended:
+                self._network.send(self._host, f.UnsubscribeFrame(own.number))
+                self._ended(own.number)
+
     def move(self, find: Callable[[], TopicSource]) -> None:
         """Subscribe again where the role is now."""
         before, self._subscriptions = self._subscriptions, ()
