@@ -294,3 +294,8 @@ def simulated(steps: Sequence[Step], cuts: Sequence[tuple[float, float]], seed: 
 @given(steps, st.lists(st.tuples(st.floats(0, 0.2), st.floats(0, 0.5)), max_size=3), st.integers(0, 9))
 def test_in_a_simulation(steps: list[Step], cuts: list[tuple[float, float]], seed: int) -> None:
     simulated(steps, cuts, seed)
+
+
+def test_a_simulation_records_the_dead_letter_of_an_error_with_half_a_character(caplog) -> None:
+    simulated([Step("tell", "unicode", 0), Step("tell", "", 0)], [], 0)
+    assert "dead letter: event" in caplog.text and "could not be handled" not in caplog.text

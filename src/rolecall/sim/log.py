@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from rolecall.core.records import Audited, DeadLetter, Metric, Record, StatusChange
+from rolecall.core.records import Audited, DeadLetter, Metric, Record, StatusChange, sound_text
 
 
 class LoggedEvent(msgspec.Struct, frozen=True):
@@ -109,7 +109,7 @@ class EventLog:
 def _plain(value: Any) -> Any:
     """Return a value that hashes the same in every process, without addresses of objects or types of numpy."""
     if isinstance(value, str):
-        return _ADDRESS.sub("0x", value)
+        return _ADDRESS.sub("0x", sound_text(value))
     if type(value) in (bool, int, float, type(None)):
         return value
     item = getattr(value, "item", None)

@@ -227,6 +227,8 @@ class RemoteTopic:
 
     def subscribed(self, number: int) -> None:
         """Take note that the other side has a subscription."""
+        for own in self._subscriptions:
+            own.is_confirmed |= own.number == number
         self._network.settled(number)
 
     @property
@@ -262,7 +264,8 @@ class RemoteTopic:
         if error.type != MOVED and (own is None or own.on_end is None):
             node = self._network.node if own is None else own.node
             node.dead_letter("subscription", self._role, self.declaration.name, from_wire(error))
-        self._ended(number)
+        if error.type == MOVED or own is None or not own.is_confirmed:  # else only one event has failed
+            self._ended(number)
 
     def _ended(self, number: int) -> None:
         self._network.forget(number)
@@ -291,11 +294,11 @@ class _Subscription:
     `on_end` is called then, if the news of the stop has come first.
     """
 
-    __slots__ = ("condition", "ended", "node", "number", "on_end", "owed", "sink")
+    __slots__ = ("condition", "ended", "is_confirmed", "node", "number", "on_end", "owed", "sink")
 
     def __init__(self, sink: Sink, number: int, condition: Conditions | None, node: LocalNode) -> None:
         self.sink, self.number, self.condition, self.node = sink, number, condition, node
-        self.owed, self.ended = 0, False
+        self.owed, self.ended, self.is_confirmed = 0, False, False
         self.on_end: Callable[[], None] | None = None
 
 
