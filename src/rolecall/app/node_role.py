@@ -166,6 +166,7 @@ class NodeRole(ManagementRole):
         Raises:
             ConfigError: there is no such node, or it may not import the classes of the role.
             LifecycleError: the role is not ready, or its work has not ended within 30 s; it stays on this node.
+            DeadlineExceeded: `timeout_s` has passed. A role that was already being handed over still moves.
         """
         self._audit("move", role=role, to=to)
         waiting = self._waiting(self._instance(role))

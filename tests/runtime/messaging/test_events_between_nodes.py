@@ -264,3 +264,57 @@ def test_large_events_that_are_on_their_way_when_their_source_moves_arrive():
         relationships={"a": {"sources": "b1/source", "node": "b1/node"}, "b1/node": {"manager": "a/subscriber"}},
     )
     assert [metric.values.get("size") for metric in rc.run_sync(app, engine="sim").metrics] == [2_000_000] * 3
+
+
+class Emitted(msgspec.Struct):
+    count: int = 0
+
+
+class Steady(Mover):
+    state = rc.State(Emitted)
+
+    async def main(self) -> None:
+        while self.state.count < 20:
+            await self.safe_point()
+            self.state.count += 1
+            await self.made.emit(bytes(300_000 + self.state.count))
+            await anyio.sleep(0.5)
+        await anyio.sleep(100)
+
+
+class Follower(rc.Role):
+    sources: rc.Group[Mover] = rc.many()
+
+    @sources.on(Mover.made)
+    async def on_made(self, source: rc.RoleId, event: bytes) -> None:
+        self.log(number=len(event) - 300_000)
+
+
+class Gatherer(rc.Role):
+    nodes: rc.Group[rc.NodeRole] = rc.many()
+    delay_s: float = rc.option(0.0, "from the move of the subscriber to that of the source")
+
+    async def move(self, role, at_s):
+        await anyio.sleep(at_s)
+        await self.nodes[rc.RoleId(f"{role.home}/node")].move(role, "spare")
+
+    async def main(self) -> None:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self.move, rc.RoleId("a/subscriber"), 5)
+            tasks.start_soon(self.move, rc.RoleId("b/source"), 5 + self.delay_s)
+
+
+@pytest.mark.parametrize("delay_s", [-1.0, 0.0, 1.0])
+def test_no_event_is_lost_when_source_and_subscriber_move_to_one_node(delay_s):
+    gatherer = rc.RoleSpec(Gatherer, {"delay_s": delay_s})
+    app = rc.App(
+        name="test",
+        nodes={name: rc.NodeSpec(network="4g") for name in ("a", "b", "m", "spare")},
+        roles={"a": {"subscriber": rc.RoleSpec(Follower)}, "b": {"source": rc.RoleSpec(Steady)}, "m": {"m": gatherer}},
+        relationships={
+            "a": {"manager": "m/m", "sources": "b/source"},
+            "b": {"manager": "m/m"},
+            "m": {"nodes": ["a/node", "b/node"]},
+        },
+    )
+    assert [metric.values["number"] for metric in rc.run_sync(app, engine="sim", seed=1).metrics] == list(range(1, 21))

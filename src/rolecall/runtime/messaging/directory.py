@@ -196,7 +196,7 @@ class Directory:
 
     def arrive(self, instance: LocalRole) -> None:
         """Bind a role that moves to this node, at once or when it leaves another that shares this directory."""
-        self._bind_named(instance.id)  # until it has left, its callers here must reach it where it is
+        self.remote(instance.id)  # binds it: until it has left, its callers here must reach it where it is
         (self._arriving if instance.id in self._instances else self._instances)[instance.id] = instance
         self._outdate((instance.id,))
 
