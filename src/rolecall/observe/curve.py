@@ -48,7 +48,7 @@ class _Track:
 
     def __init__(self, clock: str) -> None:
         self.roles: dict[RoleId, tuple[float | None, float, float]] = {}
-        """The last value of each role, between its round or step, if it has one, and its weight."""
+        """For each role, the round or step (or None), the value and the weight of its last record."""
         self.has_number = False
         """Whether anything but NaN was logged."""
         self._ends_counted = False
@@ -67,7 +67,8 @@ class _Track:
             self._begin(clock)
         self._ends_counted = clock == self.clock and clock != "time_s"
         before = self.roles.get(role, (None,))[0]
-        if clock != "round" or before is None or x >= before or not self._ends_counted:  # steps may begin again
+        is_older = clock == self.clock == "round" and before is not None and x < before  # only steps may begin again
+        if not is_older:
             self.roles[role] = x if self._ends_counted else None, value, weight
         if clock != self.clock:
             return
@@ -115,7 +116,8 @@ class Series:
         kind = group_of(record.role, record.values)
         for name, value in record.values.items():
             if name not in CLOCKS and name not in HELD_OUT and _is_number(value):
-                track = self._tracks.setdefault((kind, name), _Track(clock))
+                if (track := self._tracks.get((kind, name))) is None:
+                    track = self._tracks[kind, name] = _Track(clock)
                 if record.values.get(RUN_MODEL) is False:
                     self._secondary[name] = track
                 track.add(record.role, clock, x, float(value), weight_of(name, record.values))

@@ -17,7 +17,7 @@ from rolecall.core.errors import ConfigError, NotAChannel, RoleLost, RoleMoved, 
 from rolecall.core.ids import RoleId, is_pattern, matches, natural_key, select
 from rolecall.core.signatures import Signature
 from rolecall.core.topics import Topic
-from rolecall.runtime.messaging.invocation import CallTarget, Invocation, NodeServices, RoleServices
+from rolecall.runtime.messaging.invocation import WHY_STOPPED, CallTarget, Invocation, NodeServices, RoleServices
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.topics import InboxTarget, LocalInbox, LocalTopic, TopicSource
 
@@ -260,7 +260,7 @@ class Directory:
         if instance is not None:
             return instance
         if self._is_dormant(role):
-            raise RoleLost(role, "it has stopped", "none")
+            raise RoleLost(role, WHY_STOPPED, "none")
         if self.remote(role) is not None:
             raise RoleMoved(role, "it is on another node now", "none")
         if (loss := self.loss(role)) is not None:

@@ -116,7 +116,7 @@ class RemoteNodes(PeerLinks):
         self.node.directory.add_remote(remote)
 
     def has_come(self, role: RoleId) -> None:
-        """Go on with the messages that have waited for a role to be there again."""
+        """Resend the calls that wait for a role to be restarted or reassigned."""
         for repeat in self._bound_wanted.pop(role, {}).values():
             repeat()
 

@@ -117,7 +117,7 @@ class RemoteRole:
 
     def check(self) -> None:
         """Turn to the role's new node once nothing is under way to the old one any more."""
-        if self.next is None or any(target.under_way for target in (*self.targets.values(), *self._topics)):
+        if self.next is None or self.owes_answers:
             return
         self.former = self.home
         self.set_home(self.next)
@@ -178,7 +178,7 @@ class RemoteRole:
             topic.give_up()
 
     def cut(self, why: str) -> None:
-        """Fail what is under way to a lost node, on which the role is no more."""
+        """Fail the messages to a lost node from which the role has moved, or on which it has stopped."""
         error = NodeLost(self.id, why, "unknown")
         for target in (*self.targets.values(), *self._topics):
             target.cut(error)

@@ -196,8 +196,11 @@ class RemoteTopic:
             if tell:
                 self._network.send(self._host, f.UnsubscribeFrame(found.number))
 
-    def close(self, *, has_stopped: bool = False) -> None:
-        """Take note that the role is gone. The news of a clean stop may overtake its events, whose end is marked."""
+    def close(self, *, has_stopped: bool) -> None:
+        """Close the subscriptions to a role that has ended.
+
+        The notice of a clean stop can arrive before the last events, so a subscription stays open until its end marker.
+        """
         for own in self._subscriptions:
             self._network.settled(own.number)
             if has_stopped and not own.ended:
@@ -208,10 +211,7 @@ class RemoteTopic:
 
     def event(self, number: int, segments: Sequence[memoryview]) -> None:
         """Pass an event to its sink, and give credit for another when it is taken in."""
-        for own in self._subscriptions:
-            if own.number == number:
-                break
-        else:
+        if (own := self._find(number)) is None:
             return
         admission = None
         try:
@@ -227,8 +227,8 @@ class RemoteTopic:
 
     def subscribed(self, number: int) -> None:
         """Take note that the other side has a subscription."""
-        for own in self._subscriptions:
-            own.is_confirmed |= own.number == number
+        if (own := self._find(number)) is not None:
+            own.is_confirmed = True
         self._network.settled(number)
 
     @property
@@ -260,23 +260,28 @@ class RemoteTopic:
 
     def failed(self, number: int, error: f.WireError) -> None:
         """Say that a subscription was refused; where one of the two roles has moved, note that no more events come."""
-        own = next((own for own in self._subscriptions if own.number == number), None)
+        own = self._find(number)
         if error.type != MOVED and (own is None or own.on_end is None):
             node = self._network.node if own is None else own.node
             node.dead_letter("subscription", self._role, self.declaration.name, from_wire(error))
         if error.type == MOVED or own is None or not own.is_confirmed:  # else only one event has failed
             self._ended(number)
 
-    def _ended(self, number: int) -> None:
-        self._network.forget(number)
+    def _find(self, number: int) -> _Subscription | None:
         for own in self._subscriptions:
             if own.number == number:
-                own.ended = True
-                if own.on_end is not None:
-                    own.on_end()
-                subscriber = self._network.node.directory.get(own.sink.subscriber)
-                if subscriber is None or subscriber.node is not own.node:  # it has moved, not this topic
-                    self._subscriptions = tuple(other for other in self._subscriptions if other is not own)
+                return own
+        return None
+
+    def _ended(self, number: int) -> None:
+        self._network.forget(number)
+        if (own := self._find(number)) is not None:
+            own.ended = True
+            if own.on_end is not None:
+                own.on_end()
+            subscriber = self._network.node.directory.get(own.sink.subscriber)
+            if subscriber is None or subscriber.node is not own.node:  # it has moved, not this topic
+                self._subscriptions = tuple(other for other in self._subscriptions if other is not own)
         self._network.settled(number)
         self._network.check(self._role)
 
