@@ -484,3 +484,15 @@ def test_a_large_run_is_found_and_its_dormant_nodes_stay_closed(
         assert Path(run["run_dir"], "app.yaml").stat().st_size < 2_000
     finally:
         os.kill(run["pid"], signal.SIGKILL)
+
+
+@pytest.mark.integration
+def test_relate_prints_what_has_no_effect(rolecall: Rolecall, adding: dict[str, Any]) -> None:
+    assert rolecall("assign", "n1", "typing", "managed:Asker", "--relate", "adders=n1/adder").code == 0
+    assert "n9/adder matches no role" in rolecall("relate", "n1/typing", "adders", "n9/adder").err
+    assert "has no relationship 'adder'" in rolecall("relate", "n1/typing", "adder", "n1/adder").err
+    assert "has no relationship 'adder'" in rolecall("relate", "n1/typing", "adder", "--alias", "adders").err
+    assert rolecall("relate", "n1", "adders", "n2/adder").err == ""
+    assert rolecall("move", "n1/typing", "--to", "n2").code == 0
+    assert "n1/typing has moved away" in rolecall("relate", "n1", "adders", "n1/adder").err
+    assert rolecall("stop", "n1/typing").code == 0

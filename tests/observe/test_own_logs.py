@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import math
 
+import anyio
 import msgspec
 import numpy as np
 import pytest
 
 import rolecall as rc
+from rolecall.dashboard.watching import WatchedRun
 
 
 class Logger(rc.Role):
@@ -85,6 +87,7 @@ class Server(rc.Role):
             await self.safe_point()
             round = self.state.round + 1
             await self.worker.train(round)
+            await anyio.sleep(1)  # so that the worker's scores come first in the files too
             self.state = Progress(round, rc.Tensors({"w": np.full(1, round, np.float32)}))
             self.log(round=round, accuracy=[0.5, 0.7, 0.6][round - 1])
 
@@ -101,6 +104,9 @@ def test_the_scores_of_a_single_worker_do_not_pass_for_those_of_the_model(tmp_pa
     assert history.curve("accuracy") == [(1, 0.5), (2, 0.7), (3, 0.6)]
     assert history.last("accuracy") == json.loads((tmp_path / "run/summary.json").read_text())["accuracy"] == 0.6
     assert rc.run_sync(app, engine="sim", checkpoints=tmp_path / "run", resume="best").resumed_round == 2
+    watched = WatchedRun(tmp_path / "run")
+    watched.refresh({})
+    assert watched.curve("accuracy", "round").y == [0.5, 0.7, 0.6]
 
 
 def test_the_summary_leaves_out_a_role_that_ended_at_an_earlier_step(tmp_path):

@@ -482,13 +482,17 @@ async def relate(
     role = of if "/" in of else None
     async with targets.of(of).connected() as client:
         home = of if role is None else (await client.roles(role))[RoleId(role)]
-        there = f"{home}/node"
-        if alias is not None:
-            await client.call(there, "alias", {"relationship": name, "of": alias, "role": role})
-            facts = {"of": of, "name": name, "alias": alias}
-            printer.event("related", facts, f"{name} of {of} is now an alias of {alias}.")
-            return
-        await client.call(there, "relate", {"relationship": name, "targets": roles or [], "role": role, "how": how})
+        channel, change = (
+            ("relate", {"targets": roles or [], "how": how}) if alias is None else ("alias", {"of": alias})
+        )
+        warnings = await client.call(f"{home}/node", channel, {"relationship": name, "role": role, **change})
+    for warning in warnings or ():  # an earlier release returns None
+        notify(f"warning: {of}: {warning}")
+    if alias is not None:
+        printer.event(
+            "related", {"of": of, "name": name, "alias": alias}, f"{name} of {of} is now an alias of {alias}."
+        )
+        return
     changes = {"replace": "is now", "add": "now includes", "remove": "no longer includes"}
     text = f"{name} of {of} {changes[how]} {', '.join(roles or []) or 'empty'}."
     printer.event("related", {"of": of, "name": name, "how": how, "roles": roles or []}, text)

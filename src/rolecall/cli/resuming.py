@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import sys
 from collections.abc import Collection
@@ -13,7 +12,7 @@ from pathlib import Path
 from msgspec import structs
 
 from rolecall.app.expansion import override_limits
-from rolecall.app.files import load, written
+from rolecall.app.files import list_live_kinds, load, written
 from rolecall.app.importing import home_of, modules
 from rolecall.app.spec import App, with_fields
 from rolecall.app.values import overridden
@@ -47,7 +46,7 @@ def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> 
 def has_live_objects(saved: Path) -> bool:
     """Return whether a run's saved application lacks objects that only its Python file can make."""
     try:
-        return re.search(rb"\$live\W?:", saved.read_bytes()) is not None
+        return bool(list_live_kinds(saved.read_bytes()))
     except OSError:
         return False
 

@@ -70,6 +70,15 @@ def group_of(role: str, values: Mapping[str, object]) -> str:
     return str(role) if values.get(RUN_MODEL) else role.rpartition("/")[2]
 
 
+def rank_group(group: str, roles: Collection[str], holder: str | None) -> tuple[int, bool]:
+    """Return the place of a `group_of` among those that log one metric; the lowest speaks for the run.
+
+    A role that marks its scores as the run model's comes first, then the group with the fewest roles, and among
+    equally few the one with the `holder` of the run's model.
+    """
+    return 0 if "/" in group else len(roles), holder not in roles
+
+
 def weight_of(name: str, values: Mapping[str, object]) -> float:
     """Return the weight of a role's value of a metric in the mean over roles, given what was logged with it."""
     if not name.startswith("client_"):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from statistics import fmean
@@ -19,7 +19,7 @@ import msgspec
 
 from rolecall.core.privacy_account import is_epsilon_correction
 from rolecall.core.records import Metric
-from rolecall.core.scores import HELD_OUT, RUN_MODEL, group_of, rank_metric, weight_of
+from rolecall.core.scores import HELD_OUT, RUN_MODEL, group_of, rank_group, rank_metric, weight_of
 from rolecall.observe.curve import CLOCKS, clock_of
 
 MAX_POINTS = 600
@@ -87,6 +87,8 @@ class CurveIndex:
     """The numbers that the roles of a run have logged, by name."""
 
     def __init__(self) -> None:
+        self.holder: str | None = None
+        """The role that has the run's model."""
         self._tracks: dict[str, dict[tuple[str, str], _Track]] = {}
         self._trained = Counter[float]()  # samples, by the time of their report
         self._last_rounds: dict[str, int] = {}  # by the name of the roles
@@ -127,7 +129,7 @@ class CurveIndex:
 
     def find_last_round(self, name: str) -> int | None:
         """Return the last round of the roles that give a metric its line; in a tree, each layer counts its own."""
-        return self._last_rounds.get(_choose_line(self._tracks[name].values()).kind.rpartition("/")[2])
+        return self._last_rounds.get(self._choose_line(name).kind.rpartition("/")[2])
 
     def curve(
         self, name: str, axis: str, bytes_at: Callable[[float], int | None], traced: tuple[float, float]
@@ -136,10 +138,9 @@ class CurveIndex:
 
         Bytes are known only between the two times of `traced`, so other points are not on that axis.
         """
-        tracks = list(self._tracks.get(name, {}).values())
-        if not tracks:
+        if not self._tracks.get(name):
             return PlottedCurve(note="This metric was not logged.")
-        line = _choose_line(tracks)
+        line = self._choose_line(name)
         if axis == "round" and line.clock == "time_s":
             return PlottedCurve(note="This metric has no rounds. Plot it over time.")
         if axis == "samples" and not self._trained:
@@ -179,6 +180,12 @@ class CurveIndex:
             curve.high.append(max((high for _, high in bands), default=None))
         return curve
 
+    def _choose_line(self, name: str) -> _Track:
+        def place(track: _Track) -> tuple[bool, tuple[int, bool], bool]:
+            return track.is_secondary, rank_group(track.kind, track.roles, self.holder), track.clock == "time_s"
+
+        return min(self._tracks[name].values(), key=place)
+
     def _sum_samples(self) -> Callable[[float], int | None]:
         """Return a function that counts the samples that all roles have trained on until a time."""
         times = sorted(self._trained)
@@ -201,12 +208,6 @@ class CurveIndex:
             return None if mean is None or deviation is None else (mean - deviation, mean + deviation)
 
         return "± one standard deviation over clients", around_mean
-
-
-def _choose_line(tracks: Iterable[_Track]) -> _Track:
-    return min(
-        tracks, key=lambda each: (each.is_secondary, "/" not in each.kind, len(each.roles), each.clock == "time_s")
-    )
 
 
 def _surrounds(band: _Track, line: _Track) -> bool:

@@ -92,6 +92,7 @@ class WatchedRun:
         has_changed = self.reader.refresh()
         if self.reader.metrics is not self._metrics:  # the file or the whole run was replaced
             self._reset_indexes()
+        self.curves.holder = self.reader.model_role
         has_changed |= self.load.refresh()
         traced_s = self._find_traced_time()
         if has_changed or traced_s != self.traced_s:

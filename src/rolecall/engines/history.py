@@ -19,7 +19,7 @@ from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, Record, RoleFailure
-from rolecall.core.scores import SCORED_METRICS, average_metric, group_of, suggest_metric
+from rolecall.core.scores import SCORED_METRICS, average_metric, group_of, rank_group, suggest_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
 from rolecall.engines.node.models import own_model
@@ -210,11 +210,7 @@ class History(msgspec.Struct, kw_only=True):
         kinds: dict[str, set[str]] = {}
         for metric in found:
             kinds.setdefault(group_of(metric.role, metric.values), set()).add(metric.role)
-
-        def place(kind: str) -> tuple[int, bool]:
-            return 0 if "/" in kind else len(kinds[kind]), self.app.model not in kinds[kind]  # the model first
-
-        rarest = min(kinds, key=place, default=None)
+        rarest = min(kinds, key=lambda kind: rank_group(kind, kinds[kind], self.app.model), default=None)
         return [m for m in found if group_of(m.role, m.values) == rarest]
 
     def _repr_html_(self) -> str:

@@ -22,7 +22,16 @@ from typing import TYPE_CHECKING, BinaryIO, TypeGuard
 from rolecall.core.ids import RoleId
 from rolecall.core.imports import require_package
 from rolecall.core.records import Metric, Record
-from rolecall.core.scores import HELD_OUT, RUN_MODEL, SCORED_METRICS, UNRANKED, group_of, rank_metric, weight_of
+from rolecall.core.scores import (
+    HELD_OUT,
+    RUN_MODEL,
+    SCORED_METRICS,
+    UNRANKED,
+    group_of,
+    rank_group,
+    rank_metric,
+    weight_of,
+)
 from rolecall.observe.events import printable
 
 if TYPE_CHECKING:
@@ -207,8 +216,9 @@ class Series:
 
     def _place(self, key: tuple[str, str]) -> tuple[int, int, bool]:
         rank = rank_metric(key[1], self.named, is_secondary=self._secondary.get(key[1]) is self._tracks[key])
-        roles = self._tracks[key].roles
-        return (rank, 0, False) if rank == UNRANKED or "/" in key[0] else (rank, len(roles), self.holder not in roles)
+        return (
+            (rank, 0, False) if rank == UNRANKED else (rank, *rank_group(key[0], self._tracks[key].roles, self.holder))
+        )
 
 
 def _is_number(value: object) -> TypeGuard[float]:

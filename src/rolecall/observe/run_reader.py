@@ -181,6 +181,11 @@ class RunReader:
         return name if isinstance(name, str) else None
 
     @property
+    def model_role(self) -> str | None:
+        """The role that has the run's model, if the trace or `app.yaml` names one."""
+        return (self._header or self._configured or TraceHeader()).model_role
+
+    @property
     def has_more(self) -> bool:
         """Whether the last `refresh` stopped before the end of a large file."""
         return self._metrics_file.has_more or self._log_file.has_more
@@ -430,7 +435,7 @@ class RunReader:
         try:
             app = expand(load(file))
             self._configured.nodes, self._configured.edges = describe_graph(app)
-            self.name = app.name
+            self.name, self._configured.model_role = app.name, app.model
         except (RolecallError, *_DAMAGE) as error:
             self._problems["app"] = f"app.yaml cannot be read, so the graph has no relationships: {error}"
         return True

@@ -39,6 +39,7 @@ class TraceHeader(msgspec.Struct, kw_only=True):
     begin_s: Annotated[float, msgspec.Meta(ge=0, lt=1e12)] = 0.0
     labels_withheld: bool = False
     main_metric: str | None = None
+    model_role: str | None = None
     nodes: dict[str, list[str]] = {}
     edges: list[tuple[str, str, str]] = []
 

@@ -78,7 +78,7 @@ class TraceRecorder:
         self._header = TraceHeader(
             name=app.name, engine=engine, begin_s=earlier_s, labels_withheld=withheld, nodes=nodes, edges=edges
         )
-        self._header.main_metric = find_metric_name(app)
+        self._header.main_metric, self._header.model_role = find_metric_name(app), app.model
         self._app, self._patterns = app, list_templates(app)
         self._admitted: dict[str, str] = {}
         self._path = directory / TRACE_FILE

@@ -182,11 +182,12 @@ class ManagementRole(Role):
     @service(allow=MANAGER)
     async def relate(
         self, relationship: str, targets: list[str], role: RoleId | None = None, how: How = "replace"
-    ) -> None:
+    ) -> list[str]:
         """Change the members of a relationship of one role, or of all roles of the node.
 
         `targets` are role ids and patterns; a pattern also matches roles that join later. "add" adds them to the
         current targets. "remove" removes them exactly as they were given, so it cannot remove one role from a pattern.
+        Returns the warnings that it logs, such as of a target that matches no role.
 
         Raises:
             UnknownRole: there is no such role here.
@@ -201,41 +202,48 @@ class ManagementRole(Role):
         if how == "remove" and (absent := next((target for target in targets if target not in there), None)):
             problem = f"{absent} cannot be removed; its targets are: {', '.join(there) or 'none'}"
             raise RelationshipError(where, relationship, problem)
-        patterns = merged(there, targets, how)
-        self._set(role, relationship, Target(patterns))
-        for target in targets if how != "remove" else ():
-            if not self._node.directory.select([target]):
-                self._node.log("warning", where, f"{relationship}: {target} matches no role, unless one joins later")
+        return self._set(role, relationship, Target(merged(there, targets, how)), targets if how != "remove" else ())
 
     @service(allow=MANAGER)
-    async def alias(self, relationship: str, of: str, role: RoleId | None = None) -> None:
-        """Make a relationship of one role, or of all roles of the node, an alias of another relationship.
+    async def alias(self, relationship: str, of: str, role: RoleId | None = None) -> list[str]:
+        """Make a relationship of one role, or of all roles of the node, an alias of another; return as `relate` does.
 
         Raises:
             UnknownRole: there is no such role here.
             RelationshipError: the other relationship is not configured, or the aliases would form a cycle.
         """
         self._guard(role, relationship, "replace")
-        self._set(role, relationship, Target(alias=of))
+        return self._set(role, relationship, Target(alias=of))
 
-    def _set(self, role: RoleId | None, relationship: str, target: Target) -> None:
+    def _set(self, role: RoleId | None, relationship: str, target: Target, added: Sequence[str] = ()) -> list[str]:
         self._audit("relate", role=role, relationship=relationship, targets=target.patterns, alias=target.alias)
         self._node.relate(self._node.local_name(role) if role is not None else None, relationship, target)
         change = Related(role, relationship, list(target.patterns), target.alias)
         self._runtime.topic(ManagementRole.related.topic).publish(change)
-        if role is not None and role != self.id:
-            self._warn_of_unused(self._any_instance(role), relationship)
+        select = self._node.directory.select
+        warnings = [
+            f"{relationship}: {new} matches no role, unless one joins later" for new in added if not select([new])
+        ]
+        if role is None:
+            here = {instance.id for instance in self._node.instances}
+            away = [each for each in select([f"{self._node.name}/*"]) if each not in here]
+            warnings += [f"{each} has moved away and keeps its {relationship}. Relate it by its id" for each in away]
+        elif role != self.id:
+            warnings += self._describe_unused(self._any_instance(role), relationship)
+        for text in warnings:
+            self._node.log("warning", role or RoleId(self._node.name), text)
+        return warnings
 
-    def _warn_of_unused(self, instance: RoleInstance, relationship: str) -> None:
-        """Warn of a relationship that nothing of a role refers to, as after a typing error."""
+    def _describe_unused(self, instance: RoleInstance, relationship: str) -> list[str]:
+        """Return a warning if nothing of a role refers to a relationship, as after a typing error."""
         name = self._node.local_name(instance.id)
         used = {each.name for each in instance.declared.relationships.values()}
         used.update(allow for each in instance.declared.channels.values() if (allow := each.options.allow))
         targets = (self._node.target(name, each) for each in self._node.configured(name))
         used.update(target.alias for target in targets if target is not None and target.alias is not None)
-        if relationship not in used:
-            text = f"it has no relationship {relationship!r}, so this has no effect yet.{nearest(relationship, used)}"
-            self._node.log("warning", instance.id, text)
+        if relationship in used:
+            return []
+        return [f"it has no relationship {relationship!r}, so this has no effect yet.{nearest(relationship, used)}"]
 
     def _guard(self, role: RoleId | None, relationship: str, how: How) -> None:
         """Raise where there is no such role, or the node would lose those who manage it."""
