@@ -219,3 +219,18 @@ def test_each_seed_gives_the_same_run_twice(run) -> None:  # type: ignore[no-unt
 """
     )
     run(source, "--sim-check").assert_outcomes(passed=10)
+
+
+def test_a_plain_function_that_cannot_see_its_seeds_gets_a_warning(run) -> None:
+    source = """
+        import pytest
+
+        @pytest.mark.simulation(seeds=3)
+        def test_blind(): ...
+
+        @pytest.mark.simulation(seeds=3)
+        def test_seeing(sim_seed): ...
+    """
+    result = run(source, "-W", "default")
+    result.assert_outcomes(passed=6, warnings=1)
+    result.stdout.fnmatch_lines(["*test_blind runs 3 times with the same seed*"])

@@ -29,7 +29,7 @@ from rolecall.sim.models.devices import Device, Disk, ModelledComputing
 from rolecall.sim.models.network import LinkModel, NetworkModel
 from rolecall.sim.node import NodeTasks, SimulatedNode, SimulatedNodeSpec, WorldDirectory, WorldRoles
 from rolecall.sim.transport.delivery import CutKind, SimulatedNetwork, Transport, link_limits
-from rolecall.sim.transport.frames import FramesTransport, Watcher
+from rolecall.sim.transport.frames import FramesTransport, PassingFrame, Watcher
 from rolecall.sim.transport.sockets import BytesTransport
 from rolecall.wire.link.limits import LinkLimits
 
@@ -281,6 +281,7 @@ class World:
     async def close(self) -> None:
         """Close all nodes, and wait until their tasks have ended."""
         self._closing = True
+        self.loop.scheduler.resume_all()
         for restart in list(self._restarts):
             restart.cancel()
         self.end_together()
@@ -419,7 +420,14 @@ class World:
         """
         if not isinstance(self._transport, FramesTransport):
             raise ConfigError("watch", "the transport `bytes` sees no frames", hint="Use the transport `frames`")
-        self._transport.watchers.append(watcher)
+
+        def watch(frame: PassingFrame) -> None:
+            try:
+                watcher(frame)
+            except Exception as error:  # the link would take it for its own
+                self.failure(error)
+
+        self._transport.watchers.append(watch)
 
     def explain(self) -> list[str]:
         """Return a line for each handler that has not ended and for each call without an answer."""

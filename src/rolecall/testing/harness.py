@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import inspect
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self, TypeAlias, cast
+from typing import Any, Literal, Self, cast
 
 import anyio
 
 from rolecall.app.importing import require_no_import
 from rolecall.app.spec import App, OnFailure
 from rolecall.app.structure import device_of, first_nodes
-from rolecall.core.errors import ApplicationFailed, ConfigError, RolecallError
+from rolecall.core.errors import ApplicationFailed, ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import catch_up
 from rolecall.core.records import DeadLetter, Metric, Observer, Record
@@ -32,10 +32,12 @@ from rolecall.runtime.messaging.tracing import TraceBuffer
 from rolecall.sim.faults.faults import Fault, Slow
 from rolecall.sim.faults.schedule import At, RandomFaults, Schedule, Timed, draw
 from rolecall.sim.log import EventLog, LoggedEvent, Packet
-from rolecall.sim.loop.loop import VirtualLoop, virtual_loop
+from rolecall.sim.loop.loop import virtual_loop
 from rolecall.sim.models.devices import Disk
 from rolecall.sim.models.network import NetworkModel
 from rolecall.sim.world import TransportName, World
+from rolecall.testing.checks import Check, Checks, Eventually
+from rolecall.testing.checks import InvariantViolated as InvariantViolated
 from rolecall.testing.seeds import RECORD
 
 WITHIN_S = 60.0
@@ -73,6 +75,7 @@ class Simulation:
         conductor: Literal["outside", "node"] = "outside",
         offload: Offloading | OffloadPolicy | str | None = None,
         monitor: str | Path | Callable[[NodeLoad], object] | None = None,
+        strict: bool = False,
     ) -> None:
         if conductor not in ("outside", "node"):
             raise ConfigError("conductor", f"it is {conductor!r}", hint='Give "outside" or "node"')
@@ -83,7 +86,7 @@ class Simulation:
         self._states = [states] if isinstance(states, str) else states
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._offload = offload
-        self._monitor = monitor
+        self._monitor, self._is_strict = monitor, strict
         self._on_failure: OnFailure | None = on_failure
         self._log = EventLog(trace=trace)
         self.metrics: list[Metric] = []
@@ -125,6 +128,8 @@ class Simulation:
             faults = Schedule(tuple(timed for timed in drawn.faults if self._matters(timed.fault)))
         self._require_devices(faults)
         self.schedule = self._forced if self._forced is not None else faults
+        self._scope = anyio.CancelScope()
+        self._strictness = loop.report_bugs(self._violated) if self._is_strict else None
         self._engine = self._engine_class(
             run, add_placement(None, self._deployed.app, self._offload, self._monitor),
             transport=self._transport, faults=self.schedule, network=self._network, log=self._log, hold=self._hold,
@@ -134,13 +139,20 @@ class Simulation:
         await self._engine.ready.wait()
         if self._task.done() or self._engine.failure is not None:
             self._hold.set()
-            await self._task
+            try:
+                await self._task
+            finally:
+                self._end_strictness()
+        self._ready_s = self.time_s
         self._checks = Checks(loop, self._violated)
         self.world.on_event.append(self._checks.look)
         loop.scheduler.on_advance.append(self._checks.look)
-        self._scope = anyio.CancelScope()
         self._scope.__enter__()
         return self
+
+    def _end_strictness(self) -> None:
+        if self._strictness is not None:
+            self._strictness()
 
     def _require_devices(self, schedule: Schedule) -> None:
         """Refuse faults without any effect."""
@@ -161,13 +173,18 @@ class Simulation:
     ) -> bool:
         if error is None:
             try:
+                self._checks.look()
                 for promise in self._checks.open:
                     await promise.kept.wait()
             except BaseException as interrupted:
                 error = interrupted
+        left_s = self.time_s
         swallowed = self._scope.__exit__(type(error) if error is not None else None, error, trace)
         with anyio.CancelScope(shield=True):
             failure = await self._ended(error)
+        cause = None if self._failure_told else self._engine.failure
+        if cause is not None and (raised := self._violation or error) is not None:
+            raised.add_note(f"The application had failed: {cause}")
         if self._violation is not None:
             raise self._violation
         if error is not None:
@@ -176,18 +193,27 @@ class Simulation:
             return bool(swallowed)
         if failure is not None and not self._failure_told:
             raise failure
+        self._warn_of_missed_faults(left_s)
         return False
+
+    def _warn_of_missed_faults(self, left_s: float) -> None:
+        if self._forced is None and self.schedule.faults and (first := self.schedule.faults[0]).at_s > left_s:
+            advice = "Begin it earlier" if isinstance(self._faults, Schedule) else "Lower faults_s"
+            text = f"the simulation ended at {left_s:.6g} s, before its first fault ({first}). {advice}"
+            warnings.warn(text, RuntimeWarning, stacklevel=3)
 
     async def _ended(self, error: BaseException | None) -> Exception | None:
         """Stop the application; return its failure, if any."""
         loop = self.world.loop
         loop.scheduler.on_advance.remove(self._checks.look)
         self.world.on_event.remove(self._checks.look)
+        loop.scheduler.resume_all()  # a paused node could not stop
         self._stop.set()
         self._hold.set()
         if error is not None:
             self._task.cancel()
         await asyncio.wait([self._task])
+        self._end_strictness()
         if (record := RECORD.get()) is not None:
             record.digests.append(self.digest)
             record.schedules.append(self.schedule)
@@ -240,12 +266,20 @@ class Simulation:
 
     def now(self, fault: Fault) -> None:
         """Begin a fault now."""
+        self._check(Timed(self.time_s, fault))
         self._engine.injector.begin(fault)
+
+    def _check(self, timed: Timed) -> None:
+        Schedule((timed,)).check(self._engine.nodes)
+        self._require_devices(Schedule((timed,)))
 
     def _add(self, timed: Timed) -> None:
         if self._forced is None:
-            Schedule((timed,)).check(self._engine.nodes)
-            self._require_devices(Schedule((timed,)))
+            self._check(timed)
+            if max(timed.at_s, self._ready_s) < self.time_s:
+                text = f"`{timed}` is in the past, so it begins now. Count from now with sim.at(sim.time_s + ...)"
+                warnings.warn(text, RuntimeWarning, stacklevel=4)
+                timed = Timed(self.time_s, timed.fault)  # a replay needs the time at which it happened
             self.schedule = self.schedule.with_(timed)
             self._engine.injector.at(self.world.began_s + timed.at_s, timed.fault)
 
@@ -352,105 +386,7 @@ def simulation(app: App | str | Path, **options: Any) -> Simulation:
             states, offload, monitor: as `rc.run` takes them.
             conductor: "outside" of the network, or on a "node" of it, which faults hit like others; `schedule` names
                 it `conductor`. It works over links there, as it does for processes.
+            strict: raise the first error of a role's code, also one that the application would tolerate or only log.
+                rolecall's own errors, such as `Refused` and `RoleLost`, do not count.
     """
     return Simulation(app, **options)
-
-
-# ----------------------------------------------------------------------------------------------------------- invariants
-
-
-Check: TypeAlias = Callable[[], object]
-"""A condition: false if it returns a false value other than None, or raises `AssertionError`."""
-
-
-class InvariantViolated(RolecallError):
-    """Raised when a condition is violated, with the virtual time of the violation."""
-
-    def __init__(self, time_s: float, what: str, why: str = "") -> None:
-        super().__init__(f"at {time_s:.6g} s: {what}{': ' if why else ''}{why}")
-        self.time_s, self.what = time_s, what
-
-
-class Eventually:
-    """A condition that must become true; `kept` is set when it has."""
-
-    def __init__(self, check: Check, name: str) -> None:
-        self.check, self.name, self.kept = check, name, anyio.Event()
-
-
-class Checks:
-    """Evaluates conditions after every event and at the end of every instant; `on_violation` gets the errors."""
-
-    def __init__(self, loop: VirtualLoop, on_violation: Callable[[Exception], None]) -> None:
-        self._loop, self._on_violation = loop, on_violation
-        self._always: list[tuple[Check, str]] = []
-        self._promises: list[Eventually] = []
-        self._looking = False
-
-    def always(self, check: Check, name: str = "") -> None:
-        """Require a condition from now on."""
-        self._always.append((check, name or _name(check)))
-        self.look()
-
-    def eventually(self, check: Check, within_s: float, name: str = "") -> Eventually:
-        """Require a condition to become true within a time."""
-        promise = Eventually(check, name or _name(check))
-        self._promises.append(promise)
-        self._loop.at(self._loop.now_s() + within_s, None, self._due, promise, within_s)
-        self.look()
-        return promise
-
-    @property
-    def open(self) -> list[Eventually]:
-        """The conditions that have not become true yet."""
-        return [promise for promise in self._promises if not promise.kept.is_set()]
-
-    def look(self) -> None:
-        """Evaluate all conditions now."""
-        if self._looking:  # a check has caused an event itself
-            return
-        self._looking = True
-        try:
-            for check, name in self._always:
-                self._require(check, name)
-            for promise in self.open:
-                if self._holds(promise.check):
-                    promise.kept.set()
-        except Exception as error:
-            self._on_violation(error)
-        finally:
-            self._looking = False
-
-    def _require(self, check: Check, name: str) -> None:
-        try:
-            found = check()
-        except AssertionError as error:
-            raise InvariantViolated(self._loop.now_s(), f"{name} does not hold", str(error)) from error
-        if found is not None and not found:
-            raise InvariantViolated(self._loop.now_s(), f"{name} does not hold")
-
-    def _holds(self, check: Check) -> bool:
-        try:
-            found = check()
-        except AssertionError:
-            return False
-        return found is None or bool(found)
-
-    def _due(self, promise: Eventually, within_s: float) -> None:
-        if not promise.kept.is_set() and not self._holds(promise.check):
-            self._on_violation(
-                InvariantViolated(
-                    self._loop.now_s(), f"{promise.name} did not become true", f"the limit was {within_s:g} s"
-                )
-            )
-
-
-def _name(check: Check) -> str:
-    """Return the name of a check, or the source line of a lambda."""
-    name = getattr(check, "__name__", type(check).__name__)
-    if name != "<lambda>":
-        return name.replace("_", " ")
-    try:
-        return inspect.getsource(check).strip()
-    except OSError:
-        return "a check"

@@ -59,9 +59,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     mark = metafunc.definition.get_closest_marker(_MARK)
     if mark is None:
         return
+    seeds = _seeds(metafunc.config, mark)
     if SEED not in metafunc.fixturenames:
         metafunc.fixturenames.append(SEED)
-    metafunc.parametrize(SEED, _seeds(metafunc.config, mark), indirect=True, ids=str)
+        if mark.kwargs.get("seeds", 1) > 1 and not hasattr(metafunc.function, "_rolecall_run"):
+            problem = f"{metafunc.definition.name} runs {len(seeds)} times with the same seed"
+            advice = f"Make it a coroutine, or pass the fixture {SEED} to rc.simulate"
+            metafunc.definition.warn(pytest.PytestWarning(f"{problem}. {advice}"))
+    metafunc.parametrize(SEED, seeds, indirect=True, ids=str)
 
 
 @pytest.fixture

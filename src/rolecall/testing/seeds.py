@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from typing import Any, Final
@@ -22,7 +23,7 @@ class Diverged(RolecallError):
     def __init__(self, seed: int, first: str, second: str) -> None:
         super().__init__(
             f"seed {seed} gave two different runs (digests {first} and {second}): something in it depends on what is "
-            "not simulated, such as the real time, the address of an object, or the order of a set."
+            "not simulated, such as the real time, the address of an object, or the order of a set of objects."
         )
 
 
@@ -232,10 +233,8 @@ class SeedRun:
         """Return whether the test fails in the same way with other faults."""
         try:
             self._once(SeedRunRecord(forced=schedule))
-        except type(error):
-            return True
-        except self._failures:
-            return False
+        except self._failures as other:
+            return _identify(other) == _identify(error)
         return False
 
     def _replay(self, faults: Schedule | None) -> str:
@@ -243,6 +242,16 @@ class SeedRun:
         if faults is not None:
             command += ["--sim-faults", faults.to_json()]
         return f"replay: {shlex.join(command)}"
+
+
+def _identify(error: BaseException) -> tuple[object, ...]:
+    """Return what tells failures apart: the type, the violated condition, and the lines of the user's code."""
+    lines = [
+        (frame.f_code.co_filename, line)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("rolecall", "asyncio", "anyio")
+    ]
+    return type(error), getattr(error, "what", None), lines, type(error.__cause__)
 
 
 def _listed(found: Shrunk, before: int) -> str:

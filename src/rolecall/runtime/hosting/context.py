@@ -19,7 +19,7 @@ import msgspec
 from anyio.abc import TaskGroup
 
 from rolecall.core.context import context_of
-from rolecall.core.errors import RelationshipError, RolecallError, summary_of
+from rolecall.core.errors import RelationshipError, summary_of
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.on_use import OnUse
 from rolecall.core.records import Audited, DeadLetter, LogLine, Observer, Record, StatusChange
@@ -29,6 +29,7 @@ from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.hosting.waits import NodeWaits
 from rolecall.runtime.messaging.checking import Checker
 from rolecall.runtime.messaging.directory import NATIVE, Directory
+from rolecall.runtime.messaging.failures import is_bug
 from rolecall.runtime.messaging.tracing import NodeTracer
 from rolecall.wire.serialization.limits import DEFAULT_LIMITS, WireLimits
 from rolecall.wire.transport.identity import printable
@@ -260,10 +261,16 @@ class NodeContext(ABC):
         self.observe(letter)
 
     def count_error(self, label: str, error: Exception) -> None:
-        """Count an error of a handler; foreign types are logged with traceback, since callers see less."""
+        """Count an error of a handler."""
         self.errors[label] = self.errors.get(label, 0) + 1
-        if not isinstance(error, RolecallError):
+        self.note_error(label, error)
+
+    def note_error(self, label: str, error: Exception) -> None:
+        """Log a bug in a role's code with its traceback, since others see less, and tell a strict simulation."""
+        if is_bug(error):
             self.logger.debug("%s raised", label, exc_info=error)
+            if (on_bug := getattr(self.loop, "on_bug", None)) is not None:
+                on_bug(error)
 
 
 # ------------------------------------------------------------------------------------------------------------ auditing

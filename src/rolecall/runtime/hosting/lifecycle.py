@@ -259,6 +259,7 @@ class RoleLifecycle(ABC):
             failure = failure_of(error, f"{self.id}.setup")
             if failure is None:
                 raise
+            self.node.note_error(f"{self.id}.setup", failure)
             await self.fail(f"setup failed: {failure}")
             if failure is error:
                 raise
@@ -301,7 +302,9 @@ class RoleLifecycle(ABC):
                 failure = failure_of(error, f"{self.id}.main")
                 if isinstance(error, asyncio.CancelledError) and not self._is_ending():  # by code of the role
                     failure = failure or RemoteError("CancelledError", "its task was cancelled", f"{self.id}.main")
-                if failure is None and not is_parked(error):
+                if failure is not None:
+                    self.node.note_error(f"{self.id}.main", failure)
+                elif not is_parked(error):
                     raise
             finally:
                 self._main_paused.set()
@@ -495,6 +498,7 @@ class RoleLifecycle(ABC):
             failure = failure_of(error, f"{self.id}.teardown")
             if failure is None:
                 raise
+            self.node.note_error(f"{self.id}.teardown", failure)
             self.node.dead_letter("teardown", self.id, "teardown", failure)
             if not self._is(Status.MOVED):
                 self._report_unsaved(failure)

@@ -42,6 +42,13 @@ def failure_of(error: BaseException, where: str) -> Exception | None:
     return errors.RemoteError.of(error, where)
 
 
+def is_bug(error: object) -> TypeGuard[Exception]:
+    """Return whether an error is not one of rolecall's own, which a correct role also meets when others fail."""
+    if isinstance(error, ExceptionGroup):
+        return any(map(is_bug, error.exceptions))
+    return isinstance(error, Exception) and not isinstance(error, errors.RolecallError)
+
+
 def is_foreign_cancellation(error: BaseException) -> bool:
     """Say whether something that the running task has awaited was cancelled, and not the task itself."""
     if not isinstance(error, asyncio.CancelledError) or asyncio._get_running_loop() is None:

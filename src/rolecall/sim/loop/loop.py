@@ -16,6 +16,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from typing import Any, Final, NoReturn, TypeVar
+from weakref import WeakSet
 
 from rolecall.core.anyio_internals import patch_anyio, run_inline
 from rolecall.core.context import HERE, context_of, set_library
@@ -24,6 +25,7 @@ from rolecall.core.python_internals import list_missing_loop_parts
 from rolecall.core.randomness import PrivateRandom
 from rolecall.core.scalars import python_number
 from rolecall.runtime.hosting.event_loop import run_aside
+from rolecall.runtime.messaging.failures import is_bug
 from rolecall.sim.loop.scheduler import DAEMON_TIMER, TIMER, Scheduler
 from rolecall.sim.loop.tasks import (
     THREADS,
@@ -85,6 +87,9 @@ class VirtualLoop(NumberingLoop):
         self.network: Any = None
         """Implements `create_server`, `create_connection` and `getaddrinfo`."""
         self.scheduler = Scheduler(self, arrange, instant_steps, self._waiting)
+        self.on_bug: Callable[[Exception], None] | None = None
+        """See `report_bugs`."""
+        self._tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._clocks: dict[str | None, NodeClock] = {}
         self._contexts: dict[str, Context] = {}
         self._shared: dict[str, tuple[Context, Context]] = {}
@@ -171,7 +176,29 @@ class VirtualLoop(NumberingLoop):
     ) -> asyncio.Task[Any]:
         """Start a task that hashes by its serial number."""
         self._check_closed()  # type: ignore[attr-defined]
-        return SerialTask(coro, loop=self, name=name, **options)
+        task = SerialTask(coro, loop=self, name=name, **options)
+        if self.on_bug is not None:
+            self._tasks.add(task)
+        return task
+
+    def report_bugs(self, listener: Callable[[Exception], None]) -> Callable[[], None]:
+        """Pass on the errors of callbacks, and of tasks that nothing awaits; return the function that ends this."""
+
+        def end() -> None:
+            for task in sorted(self._tasks, key=hash):  # asyncio reports one only once nothing refers to it
+                if task._log_traceback:  # type: ignore[attr-defined]
+                    self.call_exception_handler({"message": f"{task.get_name()} failed", "exception": task.exception()})
+            self.on_bug = before
+
+        before, self.on_bug = self.on_bug, listener
+        return end
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """Log an error that nothing has caught; see also `report_bugs`."""
+        if self.on_bug is not None and is_bug(error := context.get("exception")):
+            self.on_bug(error)
+        else:
+            super().call_exception_handler(context)
 
     def _run_once(self) -> None:
         self.scheduler.turn()

@@ -248,6 +248,11 @@ class Scheduler:
         """Run the callbacks that were held back, in order, and end the pause."""
         self._ready.extend(self._held.pop(node, ()))
 
+    def resume_all(self) -> None:
+        """End all pauses."""
+        for node in list(self._held):
+            self._ready.extend(self._held.pop(node))
+
     # ------------------------------------------------------------------------------------------ running
 
     def turn(self) -> None:
