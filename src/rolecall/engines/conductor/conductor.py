@@ -340,6 +340,8 @@ class Conductor:
         """Receive a record of a node."""
         if isinstance(record, RoleEnded):
             self.places.roles.get(node, {}).pop(record.role, None)
+            if record.is_dismissed:
+                self.places.dismissed.add(record.role)
             if not self._closing:
                 self._connections.announce_end(record.role, record.why)
         elif isinstance(record, RoutineEnded):
@@ -387,6 +389,7 @@ class Conductor:
     async def announced(self, node: str, role: RoleId) -> None:
         """Tell all nodes of a new role on one; return when they have it."""
         self.places.roles.setdefault(node, {})[role] = None
+        self.places.dismissed.discard(role)
         await self._connections.announce(node, [role])
 
     def _node_names(self) -> list[str]:

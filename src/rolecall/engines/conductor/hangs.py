@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from math import inf
 from typing import Final
 
 import anyio
+import msgspec
 
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT, Metric, Record
@@ -55,6 +57,7 @@ class HangDetector:
 
     async def _watch_always(self, limit_s: float) -> None:
         seen_s: dict[str, float] = {}  # of routines that have passed no safe point yet
+        excused_s: dict[str, float] = {}  # when each was last seen waiting for others that are at work
         while True:
             await anyio.sleep(limit_s / LOOKS)
             if self._is_saving():
@@ -63,10 +66,14 @@ class HangDetector:
             now_s = anyio.current_time()
             seen_s = {name: seen_s.get(name, now_s) for name, seconds in idle.items() if seconds is None}
             times = {name: now_s - seen_s[name] if seconds is None else seconds for name, seconds in idle.items()}
+            if not (times := {name: seconds for name, seconds in times.items() if seconds >= limit_s}):
+                continue
+            found, _ = await self._members.call(Agent.activity, limit_s, deadline_s=limit_s / LOOKS)
+            excused_s |= dict.fromkeys(_list_excused(self._running(), found.values()), now_s)
+            times = {name: min(seconds, now_s - excused_s.get(name, -inf)) for name, seconds in times.items()}
             # One at a time: the others may only be waiting for it.
-            if times and times[name := max(times, key=times.__getitem__)] >= limit_s:
+            if times[name := max(times, key=times.__getitem__)] >= limit_s:
                 seen_s.pop(name, None)
-                found, _ = await self._members.call(Agent.activity, limit_s, deadline_s=limit_s / LOOKS)
                 if self._blame(name, times[name], found.values(), " (recovery.hung_after_s)", is_last=False):
                     await anyio.sleep(limit_s)  # for the routine to finish its round without them
 
@@ -110,7 +117,7 @@ class HangDetector:
             return False
         routines = {RoleId(each.rpartition(".")[0]): each for each in running}
         at_work = dict.fromkeys(routines, True) | {role: does for each in found for role, does in each.handling.items()}
-        waits = [wait for each in found for wait in each.waits if wait.waited_s >= idle_s / 2]
+        waits = [wait for wait in _list_stalled(found) if wait.waited_s >= idle_s / 2]
         culprits = [role for role in _follow_waits(RoleId(name.rpartition(".")[0]), waits) if role in at_work]
         culprits = [role for role in culprits if at_work[role]] or culprits  # not all waits are recorded
         for role in culprits:
@@ -126,6 +133,32 @@ class HangDetector:
         running = [(name, answers[node].get(name)) for name, node in self._running().items() if node in answers]
         longest_s = max((times.longest_s for answer in answers.values() for times in answer.values()), default=0.0)
         return {name: None if times is None else times.idle_s for name, times in running}, longest_s
+
+
+def _list_stalled(found: Collection[NodeActivity]) -> list[RoleWait]:
+    """Return the waits without those for tasks that pass safe points, directly or through other roles."""
+    advancing = {name for each in found for name in each.advancing}
+    waits = [wait for each in found for wait in each.waits]
+    relaying: set[RoleId] = set()
+    while True:
+        stalled = []
+        for wait in waits:
+            fine = relaying | {who for who in wait.members for name in wait.channels if f"{who}.{name}" in advancing}
+            if members := {who: condition for who, condition in wait.members.items() if who not in fine}:
+                stalled.append(msgspec.structs.replace(wait, members=members))
+        before, relaying = relaying, {wait.role for wait in waits} - {wait.role for wait in stalled}
+        if relaying == before:
+            return stalled
+
+
+def _list_excused(routines: Collection[str], found: Collection[NodeActivity]) -> list[str]:
+    """Return the routines that wait only for tasks that pass safe points, or for messages that others may yet send."""
+    waiting = {wait.role for each in found for wait in each.waits}
+    relaying = waiting - {wait.role for wait in _list_stalled(found)}
+    listening = {name for each in found for name in each.listening if name.rpartition(".")[0] not in waiting}
+    if listening.issuperset(routines) and not any(set(each.advancing) - listening for each in found):
+        listening = set()
+    return [name for name in routines if name in listening or name.rpartition(".")[0] in relaying]
 
 
 def _follow_waits(first: RoleId, waits: Collection[RoleWait]) -> list[RoleId]:

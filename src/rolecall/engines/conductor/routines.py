@@ -53,6 +53,8 @@ class Routines:
         self._mains = places.mains
         self._calls: dict[int, Call] = {}
         """The start calls that are under way."""
+        self._unfinished = Counter[str]()
+        """The start calls that are under way or will be made again, by name."""
         self._finished: set[RoleId] = set()
         """Roles with a snapshot from after their main routine, which is therefore not started again."""
         self._hung: set[RoleId] = set()
@@ -72,7 +74,7 @@ class Routines:
         if self._run.policies.any_restarts:
             self._run.observers.append(self._note_pause)
             self.supervisor.open(tasks)
-            tasks.start_soon(self.snapshots.run)
+            tasks.start_soon(self.snapshots.run, self._goes_on)
         seen: Counter[str] = Counter()
         for number, call in enumerate(started):
             seen[call.call] += 1
@@ -94,6 +96,13 @@ class Routines:
         if isinstance(record, StatusChange):
             (self._paused.add if record.status == Status.PAUSED.value else self._paused.discard)(record.role)
 
+    def _goes_on(self, routine: str) -> bool:
+        """Return whether a routine is under way, or will be once its role has been restarted."""
+        name, _, phase = routine.rpartition(".")
+        if phase == "main":
+            return name in self._mains or (name in self.supervisor.outages and name not in self._finished)
+        return self._unfinished[routine] > 0
+
     def _list_running(self) -> dict[str, str]:
         running = {f"{role}.main": node for role, node in self._mains.items()}
         return running | {call.call: self._places.home(RoleId(call.role)) for call in self._calls.values()}
@@ -103,6 +112,7 @@ class Routines:
     async def _run_call(self, number: int, call: Call, name: str) -> None:
         """Make a start call, and make it again each time that its role has been restarted."""
         role, returned = RoleId(call.role), False
+        self._unfinished[call.call] += 1
         try:
             while not (returned := await self._call_once(number, call, name)):
                 if (outage := self.supervisor.outages.get(role)) is None:
@@ -113,6 +123,7 @@ class Routines:
                 await self._wait_for_the_lost()
                 await self.snapshots.rewind(call.call, self._places.home(role), outage.restored)
         finally:
+            self._unfinished[call.call] -= 1
             self._run.routine_ended(returned=role if returned else None)
 
     async def _wait_for_the_lost(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import cached_property, partial
 from typing import Final
 
@@ -51,9 +51,13 @@ class SnapshotKeeper:
         """The roles whose snapshots are not of the last safe point of the start call that drives them."""
         self._rounds: dict[str, int] = {}
         """For each routine, the rounds of the run before its snapshot, as checkpoints count them."""
+        self._covered_by: dict[str, set[RoleId]] = {}
+        """For each routine, the roles that are saved at its safe points."""
         self._covered: set[RoleId] = set()
         self._has_driven = False
         """Whether a start call has had snapshots taken; these cover the nodes that were dormant then, too."""
+        self._is_driving = False
+        """Whether such a call is still under way."""
         self._asked: dict[asyncio.Task[_Saved | None], list[str]] = {}
         self._late: set[str] = set()
         """The nodes whose snapshots have missed a safe point; they are not asked again until these have arrived."""
@@ -82,7 +86,7 @@ class SnapshotKeeper:
         return role in self._run.roles and self._run.roles[role].may_be_dormant
 
     def _is_covered(self, role: RoleId) -> bool:
-        return role in self._covered or self._was_dormant(role)
+        return role in self._covered or (self._is_driving and self._was_dormant(role))
 
     def size_of(self, role: RoleId) -> int:
         """Return the size of the last snapshot of a role in bytes, or 0."""
@@ -133,7 +137,11 @@ class SnapshotKeeper:
         self._behind.update(each for other in driven for each in self._places.roles.get(other, ()))
         self._behind.difference_update(own)
         self._covered.update(own)
-        self._has_driven |= is_start_call
+        if is_start_call:
+            self._covered_by.setdefault(routine, set()).update(own)
+            self._has_driven = self._is_driving = True
+        else:  # without the roles that have moved away
+            self._covered_by[routine] = set(own)
         self._rounds[routine] = before + rounds
         self._run.repeats.commit(own)
         return True
@@ -165,12 +173,16 @@ class SnapshotKeeper:
         self._saved |= (found := _result_of(task))
         self._behind.update(found)
 
-    async def run(self) -> None:
-        """Take snapshots from time to time of the nodes that no safe point covers."""
-        anew = {RoleId(call.role) for call in calls(self._run.app) if not self._is_resumable(call.role, call.channel)}
+    async def run(self, goes_on: Callable[[str], bool]) -> None:
+        """Take snapshots from time to time of the nodes that no safe point covers, of a routine that `goes_on`."""
         try:
             while True:
                 await anyio.sleep(PERIOD_S)
+                self._covered_by = {routine: roles for routine, roles in self._covered_by.items() if goes_on(routine)}
+                self._covered = set[RoleId]().union(*self._covered_by.values())
+                started = [call for call in calls(self._run.app) if goes_on(call.call)]
+                self._is_driving = any(call.call in self._covered_by for call in started)
+                anew = {RoleId(call.role) for call in started if not self._is_resumable(call.role, call.channel)}
                 asked = {node for nodes in self._asked.values() for node in nodes}
                 due = (
                     node

@@ -7,6 +7,7 @@ import msgspec
 
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Status
+from rolecall.engines.node.restarting import RoutineProgress
 from rolecall.engines.node.saving import list_roles
 from rolecall.runtime.hosting.activity import ActivityProbe, is_occupied
 from rolecall.runtime.hosting.node import Node
@@ -24,6 +25,8 @@ class NodeActivity(msgspec.Struct, frozen=True):
         held: the roles that wait for a checkpoint.
         waits: whom roles wait for.
         handling: the roles that are handling a call, and whether each is occupied with more than waiting for messages.
+        advancing: the routines and tasks that have lately passed a safe point.
+        listening: the tasks that wait for a message or an event, if the application sets `hung_after_s`.
     """
 
     is_busy: bool
@@ -31,10 +34,14 @@ class NodeActivity(msgspec.Struct, frozen=True):
     held: list[RoleId]
     waits: list[RoleWait]
     handling: dict[RoleId, bool]
+    advancing: list[str] = []
+    listening: list[str] = []
 
 
-def read_activity(node: Node, probe: ActivityProbe, conductor: RoleId, rounds: int, least_s: float) -> NodeActivity:
-    """Return what the roles of a node are doing, whose routines have passed `rounds` safe points."""
+def read_activity(
+    node: Node, probe: ActivityProbe, conductor: RoleId, progress: RoutineProgress, least_s: float
+) -> NodeActivity:
+    """Return what the roles of a node are doing."""
     roles = list_roles(node)
     is_busy = probe.is_any_busy(roles, least_s) or any(instance.status in _HELD for instance in roles)
     is_busy = is_busy or bool(node.waits.excused) or node.waits.has_deadline_after(anyio.current_time() + least_s)
@@ -43,4 +50,5 @@ def read_activity(node: Node, probe: ActivityProbe, conductor: RoleId, rounds: i
         is_busy = network.transfer_s(peers) > anyio.current_time() - least_s
     held = [RoleId(routine.rpartition(".")[0]) for routine in (() if node.gate is None else node.gate.waiting)]
     handling = {instance.id: is_occupied(instance) for instance in roles if instance.running}
-    return NodeActivity(is_busy, node.computations + rounds, held, node.waits.current(), handling)
+    steps, advancing = node.computations + progress.rounds, progress.list_advancing(least_s)
+    return NodeActivity(is_busy, steps, held, node.waits.current(), handling, advancing, node.waits.list_listeners())

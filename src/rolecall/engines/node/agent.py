@@ -583,7 +583,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
     @service(allow="manager", concurrent=True)
     async def activity(self, least_s: float) -> NodeActivity:
         """Return what the roles are doing; a wait of a packaged role is work if its deadline is beyond `least_s`."""
-        return read_activity(self._node, self._probe, self._conductor, self._routines.rounds, least_s)
+        return read_activity(self._node, self._probe, self._conductor, self._routines, least_s)
 
     @service(allow="manager", concurrent=True)
     async def routine_times(self) -> dict[str, RoutineTimes]:
@@ -717,7 +717,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
     def role_ended(self, instance: RoleInstance) -> None:
         super().role_ended(instance)
         if instance is not self._runtime and instance.status is not Status.MOVED:
-            self.report(RoleEnded(instance.id, instance.why_lost))
+            self.report(RoleEnded(instance.id, instance.why_lost, is_dismissed=instance.is_dismissed))
 
     async def _report(self, records: list[Reported]) -> None:
         if dropped := self._records.take_dropped():

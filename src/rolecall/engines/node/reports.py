@@ -197,6 +197,8 @@ class RoleEnded(msgspec.Struct, frozen=True, tag="ended", omit_defaults=True):
     role: RoleId
     why: str
     node: str | None = None
+    is_dismissed: bool = False
+    """Whether it has left or was stopped, and so does not return with its node."""
 
 
 class NodeOpened(msgspec.Struct, frozen=True, tag="opened"):

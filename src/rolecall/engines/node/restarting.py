@@ -47,12 +47,22 @@ class RoutineProgress:
     conductor has the snapshots.
     """
 
-    __slots__ = ("_given_up", "_node", "_progress", "_request_snapshots", "_snapshot_every", "_start_calls")
+    __slots__ = (
+        "_given_up",
+        "_node",
+        "_passed_s",
+        "_progress",
+        "_request_snapshots",
+        "_snapshot_every",
+        "_start_calls",
+    )
 
     def __init__(self, node: Node, request_snapshots: Callable[[str, int], Awaitable[None]]) -> None:
         self._node, self._request_snapshots = node, request_snapshots
         self._progress: dict[str, _Progress] = {}
         """By routine, such as `server/coordinator.run`."""
+        self._passed_s: dict[str, float] = {}
+        """When each routine, and each task that a role has called, passed its last safe point."""
         self._given_up: list[RoleInstance] = []
         """Roles whose end the conductor has judged already, with main routines that have yet to end."""
         self._snapshot_every: int | None = None
@@ -67,14 +77,21 @@ class RoutineProgress:
         """Follow the main routines and the start calls of an application."""
         self._snapshot_every, self._start_calls = request.snapshot_every, tuple(call.call for call in calls(app))
         self._node.on_safe_point = self._reach_safe_point
+        self._node.watches_waits = app.recovery.hung_after_s is not None
 
     def forget_run(self) -> None:
         """Release the roles of a run that has ended."""
         self._progress.clear()
         self._given_up.clear()
-        self._node.on_safe_point = None
+        self._passed_s.clear()
+        self._node.on_safe_point, self._node.watches_waits = None, False
+
+    def list_advancing(self, within_s: float) -> list[str]:
+        """Return the routines and tasks that have passed a safe point in the last `within_s` seconds."""
+        return [name for name, passed_s in self._passed_s.items() if anyio.current_time() - passed_s < within_s]
 
     async def _reach_safe_point(self, instance: Any, routine: str) -> None:
+        self._passed_s[routine] = anyio.current_time()
         progress = self._progress.get(routine)
         if progress is None or progress.instance is not instance:
             if routine != f"{instance.id}.main" and routine not in self._start_calls:

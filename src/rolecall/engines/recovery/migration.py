@@ -76,6 +76,8 @@ class RolePlaces:
         """The nodes that a role has moved away from, and none has moved to since."""
         self.drained: set[str] = set()
         """Those of them that were emptied by hand, and so may be switched off."""
+        self.dismissed: set[RoleId] = set()
+        """The roles that have left or were stopped."""
         self._lost: dict[str, list[RoleId]] = {}
         """The roles from other nodes that were lost with a node."""
         self._coming: dict[str, list[RoleId]] = {}
@@ -107,10 +109,10 @@ class RolePlaces:
         """Return a request for what a node hosts that comes while others work, or comes back.
 
         Those are its roles and those that had moved there when it was lost, but for the ones that are on other nodes,
-        or are just coming there.
+        are just coming there, or have been dismissed.
         """
         others = [roles for places in (self.roles, self._coming) for there, roles in places.items() if there != node]
-        elsewhere = {role for roles in others for role in roles}
+        elsewhere = {role for roles in (*others, self.dismissed) for role in roles}
         specs = {role: app.roles.get(role.home, {}).get(role.name) for role in self._lost.get(node, ())}
         moved = {role: spec for role, spec in specs.items() if spec is not None and role not in elsewhere}
         own = [RoleId.of(node, name) for name in app.roles.get(node, {})]

@@ -124,6 +124,7 @@ class NodeContext(ABC):
         "shared_elements",
         "tracer",
         "waits_",
+        "watches_waits",
         "wire_limits",
     )  # fmt: skip
 
@@ -151,6 +152,8 @@ class NodeContext(ABC):
         self.is_newcomer = False
         """Whether the node has joined or restarted while others were at work."""
         self.tracer: NodeTracer | None = None
+        self.watches_waits = False
+        """Whether `waits` has those for single calls and for messages too, which slows them down."""
         self.on_safe_point: Callable[[Any, str], Coroutine[Any, Any, None]] | None = None
         """Awaited with a role instance and the name of its routine that has come to a safe point."""
         self._computing = computing

@@ -62,6 +62,7 @@ class RoleLifecycle(ABC):
         "draining",
         "draws",
         "id",
+        "is_dismissed",
         "is_light",
         "leaving",
         "mailboxes",
@@ -103,6 +104,8 @@ class RoleLifecycle(ABC):
         self.since_s = node.time_s
         self.takes_work = False
         self.draining = self.leaving = False
+        self.is_dismissed = False
+        """Whether the role alone has been asked to end, by itself or by a manager."""
         self.is_light = False
         """Whether the role only answers calls, and so has no task of its own while it is idle."""
         self._main_ended = False

@@ -163,6 +163,7 @@ class ManagementRole(Role):
         """Stop a role and wait until it has stopped; a call from the role's own handler returns at once."""
         self._audit("stop", role=role)
         instance = self._instance(role)
+        instance.is_dismissed = True
         if self._waiting(instance) is not None:
             instance.leave()
         else:

@@ -579,6 +579,7 @@ class RoleInstance(ElementOwner):
         return await start_task(self, self.mailboxes[name], args, kwargs)
 
     def leave(self) -> None:
+        self.is_dismissed = True
         self.node.on_loop(self.node.spawn, self.stop, f"stop {self.id}")
 
     def record(self, values: dict[str, MetricValue]) -> None:

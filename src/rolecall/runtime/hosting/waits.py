@@ -43,6 +43,11 @@ class RoleWait(msgspec.Struct, frozen=True):
     waited_s: float
     members: dict[RoleId, Condition]
 
+    @property
+    def channels(self) -> list[str]:
+        """The names of the channels that were called; a group call is described as `trainers.train/test`."""
+        return self.what.rpartition(".")[2].split("/")
+
     def describe(self, *, is_overdue: bool = False) -> str:
         """Return a sentence for the log and for `status`; it names five members at most."""
         explained = _EXPLAINED if is_overdue else {**_EXPLAINED, "alive": "its node is alive"}
@@ -54,7 +59,7 @@ class RoleWait(msgspec.Struct, frozen=True):
 class OpenWait:
     """A context manager that records one wait of a role; the callables are used only when somebody asks."""
 
-    __slots__ = ("began_s", "ends_s", "host", "missing", "round", "warned_s", "what")
+    __slots__ = ("began_s", "ends_s", "host", "listener", "missing", "round", "warned_s", "what")
 
     def __init__(
         self, host: Any, what: str, round: int | Callable[[], int | None] | None,
@@ -65,6 +70,8 @@ class OpenWait:
         self.round = round
         self.missing = missing
         self.ends_s = ends_s
+        self.listener: str | None = None
+        """The name of the task, if it waits for a message or an event."""
         self.began_s = 0.0
         self.warned_s = 0.0
 
@@ -102,6 +109,17 @@ class NodeWaits:
     def current(self) -> list[RoleWait]:
         """Return the waits that are open now, the oldest first."""
         return [report for wait in self._open if (report := wait.report()).members]
+
+    def make_single(self, host: Any, what: str, callee: RoleId | None) -> OpenWait:
+        """Return the wait of the running task for one call, or without a `callee`, for a message or an event."""
+        wait = OpenWait(host, what, None, lambda: () if callee is None else (callee,))
+        if callee is None and (task := asyncio.current_task()) is not None:
+            wait.listener = task.get_name()
+        return wait
+
+    def list_listeners(self) -> list[str]:
+        """Return the names of the tasks that wait for a message or an event."""
+        return [wait.listener for wait in self._open if wait.listener is not None]
 
     def has_deadline_after(self, time_s: float) -> bool:
         """Return whether a wait has a deadline that is later than a time of the event loop."""

@@ -38,7 +38,7 @@ from rolecall.runtime.messaging.invocation import (
 )
 from rolecall.runtime.messaging.queues import Items, admitted
 from rolecall.runtime.messaging.topics import QueueSubscription
-from rolecall.runtime.messaging.tracing import trace_waiting
+from rolecall.runtime.messaging.tracing import record_waiting
 from rolecall.wire import size_bytes
 
 P = ParamSpec("P")
@@ -166,13 +166,13 @@ class CallEndpoint(_ChannelProxy, Endpoint[P, T], Generic[P, T]):
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         target = self.target()
         invocation = request(self.host, target, args, kwargs, CURRENT.get(), effective_deadline(target.node.loop))
-        tracer = self.host.node.tracer
+        node = self.host.node
         result: T
         try:
-            if tracer is None:  # an empty context would slow down every call
+            if node.tracer is None and not node.watches_waits:  # an empty context would slow down every call
                 result = await invocation.future  # type: ignore[misc]
             else:
-                with tracer.waiting(self.host.id):
+                with record_waiting(self.host, self.name, self.role):
                     result = await invocation.future  # type: ignore[misc]
         except asyncio.CancelledError:
             await cancel_and_wait(invocation)
@@ -241,7 +241,7 @@ class Handle(TaskHandle[T, Any], Generic[T]):
 
     async def result(self) -> T:
         if not self._future.done():
-            with trace_waiting(self._host.node.tracer, self._host.id):
+            with record_waiting(self._host, self._invocation.target.name, self.role):
                 await asyncio.wait([self._future])
         self._told = True
         if self._future.cancelled():
@@ -285,7 +285,8 @@ class StreamReader(ItemStream[T], Generic[T]):
         if self._invocation is None:
             self._invocation = self._open()
         try:
-            return await self._items.read()
+            with record_waiting(self._channel.host, self._channel.name, self._channel.role):
+                return await self._items.read()
         except StopAsyncIteration:
             if not self._over:  # else it was closed meanwhile
                 self._over = True

@@ -42,6 +42,7 @@ class NodeServices(Protocol):
     loop: asyncio.AbstractEventLoop
     checker: Checker | None
     tracer: NodeTracer | None
+    watches_waits: bool
     wire_limits: WireLimits
 
     def new_call_id(self) -> int:

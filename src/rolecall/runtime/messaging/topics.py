@@ -21,7 +21,7 @@ from rolecall.runtime.messaging.gradients import warn_of_gradients
 from rolecall.runtime.messaging.invocation import BLOCKED, WAITING, Invocation, RoleServices
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import BoundedQueue, QueueAdmission, admitted, warn_of_dropped_source
-from rolecall.runtime.messaging.tracing import trace_waiting
+from rolecall.runtime.messaging.tracing import record_waiting
 from rolecall.wire import size_bytes
 
 T = TypeVar("T")
@@ -371,12 +371,14 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
         self.leave()
 
     async def take(self, *, source: RoleId | None = None) -> tuple[RoleId, T]:
-        if source is None:
-            return await self._buffer.take(alive=self._require_any)
-        return await self._buffer.take(None, source, self._require)
+        with record_waiting(self._host, self._topic.name):
+            if source is None:
+                return await self._buffer.take(alive=self._require_any)
+            return await self._buffer.take(None, source, self._require)
 
     async def collect(self, sources: Iterable[RoleId]) -> dict[RoleId, T]:
-        return await self._buffer.collect(sources, None, self._require)
+        with record_waiting(self._host, self._topic.name):
+            return await self._buffer.collect(sources, None, self._require)
 
     async def __anext__(self) -> tuple[RoleId, T]:
         try:
@@ -464,14 +466,14 @@ class LocalInbox(InboxEnd[T], Generic[T]):
         self._require_key(key)
         if not isinstance(cast(object, source), str | None):
             raise errors.WrongType(f"{self._instance.id}.{self.name}.take: source", "a role's id", repr(source))
-        with trace_waiting(self._instance.node.tracer, self._instance.id):
+        with record_waiting(self._instance, self.name):
             return (await self.buffer.take(key, source, self._require_alive))[1]
 
     async def collect(self, sources: Iterable[RoleId], *, key: Hashable = None) -> dict[RoleId, T]:
         self._require_key(key)
         if isinstance(cast(object, sources), str):
             raise errors.WrongType(f"{self._instance.id}.{self.name}.collect: sources", "a group or a list", "one id")
-        with trace_waiting(self._instance.node.tracer, self._instance.id):
+        with record_waiting(self._instance, self.name):
             return await self.buffer.collect(sources, key, self._require_alive)
 
     def _require_key(self, key: Hashable) -> None:

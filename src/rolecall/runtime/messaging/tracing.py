@@ -208,6 +208,9 @@ class NodeTracer:
             del self._followed[peer]
 
 
-def trace_waiting(tracer: NodeTracer | None, role: RoleId) -> AbstractContextManager[None]:
-    """Return a context that records a role as waiting, if its node is traced."""
-    return _NOT_TRACED if tracer is None else tracer.waiting(role)
+def record_waiting(host: Any, what: str, callee: RoleId | None = None) -> AbstractContextManager[None]:
+    """Return the context of a role's wait for a channel of a `callee`, or for its own inbox or subscription."""
+    node = host.node
+    if node.watches_waits and host.id.name != "node":
+        return node.waits.make_single(host, what, callee)  # type: ignore[no-any-return]
+    return _NOT_TRACED if node.tracer is None else node.tracer.waiting(host.id)  # type: ignore[no-any-return]
