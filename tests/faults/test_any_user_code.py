@@ -290,6 +290,7 @@ def simulated(steps: Sequence[Step], cuts: Sequence[tuple[float, float]], seed: 
     rc.simulate(main, seed=seed, threads="inline")
 
 
+@pytest.mark.filterwarnings("ignore:the simulation ended at")  # few steps may end before the cuts
 @few(max_examples=15)
 @given(steps, st.lists(st.tuples(st.floats(0, 0.2), st.floats(0, 0.5)), max_size=3), st.integers(0, 9))
 def test_in_a_simulation(steps: list[Step], cuts: list[tuple[float, float]], seed: int) -> None:

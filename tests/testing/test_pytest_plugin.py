@@ -230,7 +230,10 @@ def test_a_plain_function_that_cannot_see_its_seeds_gets_a_warning(run) -> None:
 
         @pytest.mark.simulation(seeds=3)
         def test_seeing(sim_seed): ...
+
+        @pytest.mark.simulation(seeds=3)
+        async def test_coroutine(): ...
     """
     result = run(source, "-W", "default")
-    result.assert_outcomes(passed=6, warnings=1)
+    result.assert_outcomes(passed=9, warnings=1)
     result.stdout.fnmatch_lines(["*test_blind runs 3 times with the same seed*"])

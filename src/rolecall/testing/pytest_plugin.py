@@ -62,11 +62,16 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     seeds = _seeds(metafunc.config, mark)
     if SEED not in metafunc.fixturenames:
         metafunc.fixturenames.append(SEED)
-        if mark.kwargs.get("seeds", 1) > 1 and not hasattr(metafunc.function, "_rolecall_run"):
+        if mark.kwargs.get("seeds", 1) > 1 and _is_plain(metafunc.function):
             problem = f"{metafunc.definition.name} runs {len(seeds)} times with the same seed"
             advice = f"Make it a coroutine, or pass the fixture {SEED} to rc.simulate"
             metafunc.definition.warn(pytest.PytestWarning(f"{problem}. {advice}"))
     metafunc.parametrize(SEED, seeds, indirect=True, ids=str)
+
+
+def _is_plain(test: Callable[..., Any]) -> bool:
+    """Return whether a test is no coroutine; in a class, pytest may give the function that has replaced one."""
+    return not inspect.iscoroutinefunction(inspect.unwrap(test))
 
 
 @pytest.fixture

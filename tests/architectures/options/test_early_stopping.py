@@ -159,6 +159,7 @@ def test_a_run_without_early_stopping_resumes_with_it(tmp_path):
 @pytest.mark.sample(6)
 @pytest.mark.parametrize("lost", ["node1", "node3"])
 @pytest.mark.parametrize("name", ["dpsgd", "gossip"])
+@pytest.mark.filterwarnings("ignore:the simulation ended at")  # the last moment may be after the end
 def test_the_others_stop_together_whenever_a_node_is_lost(name, lost):
     pace = {"period_s": 1.0} if name == "gossip" else {}  # or the others end before the loss is noticed
     app = build(name, EarlyStopping(3, min_delta=1.0), topology="ring", **pace)
