@@ -133,6 +133,7 @@ def test_old_keys_of_an_application_file_take_effect(tmp_path):
 
 
 @quietly
+@pytest.mark.filterwarnings("ignore:the simulation ended at")  # only the schedule is read
 def test_random_faults_under_their_old_name_are_added_to_a_schedule():
     scripted = sim.Schedule((sim.Timed(0.5, sim.Skew("n1", 1.0)),))
 

@@ -211,7 +211,7 @@ class _Expansion:
         """For each key of `roles`, the nodes that it matches and their positions."""
         self.stencils: dict[tuple[str, ...], dict[str, _Stencil]] = {}
         """In a large application, the roles of the first node that some keys of `roles` match."""
-        self._savers: dict[str, str] = {}
+        self._savers: dict[str, tuple[str | None, KeyPath]] = {}
         """The first node that saves an element to each file."""
 
     def app(self) -> App:
@@ -436,9 +436,12 @@ class _Expansion:
             for key in ("save", "restore")
             if (file := getattr(spec, key)) is not None
         }
-        if "save" in files and self._savers.setdefault(files["save"], scope.node) != scope.node:
-            problem = "nodes that share a file system overwrite each other's file"
-            warn_once(f"{self.source.where((*path, 'save'))}: {problem}. Put $node into its name.")
+        saver = scope.node, () if spec.share == "node" else path
+        if "save" in files and (first := self._savers.setdefault(files["save"], saver)) != saver:
+            problem = "nodes that share a file system overwrite each other's file. Put $node into its name"
+            if first[0] == scope.node:
+                problem = "two elements overwrite each other's file. Give each its own"
+            warn_once(f"{self.source.where((*path, 'save'))}: {problem}.")
         return msgspec.structs.replace(
             spec,
             class_=_reference(spec.class_),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable
+from math import inf
 from typing import Any, Final, NamedTuple
 
 import anyio
@@ -203,9 +204,19 @@ class Checkpointer:
         role = str(record.facts.get("role"))
         is_own = "/" in role and role in self._run.roles
         if is_own or record.what == "relate":
-            self._is_changed, changed = True, role if is_own else record.node
-            text = "checkpoints: a resume undoes the %s of %s, and any later such change. Change the application too."
-            logger.warning(text, record.what, changed)
+            self._warn_of_undoing(record.what, role if is_own else record.node, "Change the application too")
+
+    def note_departure(self, role: RoleId) -> None:
+        """Learn that a role has left, or was stopped."""
+        if role in self._run.roles:
+            self._warn_of_undoing("departure", role, "It then repeats its work since the last checkpoint that had it")
+
+    def _warn_of_undoing(self, what: str, changed: str, hint: str) -> None:
+        if not self._is_changed:
+            self._is_changed = True
+            logger.warning(
+                "checkpoints: a resume undoes the %s of %s, and any later such change. %s.", what, changed, hint
+            )
 
     def waits(self, routine: str, rounds: int) -> None:
         """Learn that a routine waits at its safe point, after so many rounds since the last checkpoint."""
@@ -267,14 +278,20 @@ class Checkpointer:
         Where one takes too long, that checkpoint is skipped: the others go on, and wait for it longer next time.
         """
         rounds, began_s, begun = self._limit, anyio.current_time(), dict[str, int]()
+        is_estimated = self._checkpoints.every is None and rounds > 1
+        overdue_s = began_s + 2 * PERIOD_S if is_estimated else inf
         while True:
             while not self._waiting:
                 if self._are_all_late():
                     await self._count_late_routines()
                     if self._waiting:
                         break
-                with anyio.move_on_after(PERIOD_S if self._asynchronous else None) as period:
+                end_s = anyio.current_time() + PERIOD_S if self._asynchronous else overdue_s
+                with anyio.CancelScope(deadline=end_s) as period:
                     await self._news.wait()
+                if period.cancelled_caught and not self._asynchronous:  # rounds have become slower than estimated
+                    rounds, overdue_s = await self._hold_soon(), inf
+                    continue
                 is_due = period.cancelled_caught and (self._checkpoints.every is None or not self._run.is_asynchronous)
                 if is_due and len(self._unawaited) == self._run.routines:
                     self._is_asynchronous = True
@@ -285,7 +302,13 @@ class Checkpointer:
                 return
             who = ", ".join(sorted(self._waiting)[:3])
             self._report_unsaved(f"{who} waited {patience_s:.0f} s for others to end round {self._round + self._limit}")
-            begun = await self._skip(rounds, begun)
+            begun, overdue_s = await self._skip(rounds, begun), inf
+
+    async def _hold_soon(self) -> int:
+        """Have all wait after the round that the fastest has begun; return how many rounds that makes."""
+        async with self._taking:
+            await self._hold_at(max([1, *(await self._hold_at(0)).values()]))
+        return self._limit
 
     def _are_all_late(self) -> bool:
         """Return whether every routine that counts rounds is late, so that none would stop for the next checkpoint."""
@@ -333,13 +356,13 @@ class Checkpointer:
     async def finish(self) -> None:
         """Take the last checkpoint, when the run has not failed.
 
-        Where it is stopped, its routines come to the end of the same round first, if they have safe points.
+        After a stop or at a time limit, routines with safe points first come to the end of the same round.
         """
         stopped_s = self._run.elapsed_s
         async with self._taking:
             self._running.cancel()
             done = max((await self._hold_at(0)).values(), default=0)
-            if self._run.routines and not (self._run.stopped and (done or self._round)):
+            if self._run.routines and not (done or self._round):
                 return
             await self._hold_at(done)
             if self._run.routines:
@@ -350,10 +373,11 @@ class Checkpointer:
                 await self._written.wait()
             self._round += done
             if scope.cancelled_caught:
-                self._report_unsaved("not all roles finished the round in time")
+                hint = "Give checkpoint_every if routines differ in speed, and let one that is done return"
+                self._report_unsaved(f"not all roles finished the round in time. {hint}")
                 return
             taken = await self._taken()
-            if not self._run.stopped:  # no round will be repeated
+            if not (self._run.stopped or self._run.routines):  # no round will be repeated
                 self._run.disruption = None
             elif self._is_job and self._run.last_loss_s > stopped_s - _JOB_END_S:
                 self._run.disruption = "nodes were lost while the job was ending"
@@ -393,8 +417,9 @@ class Checkpointer:
         while True:
             late = self._unawaited
             if len(self._waiting) >= self._run.routines - len(late):
-                there = {role for roles in self._places.roles.values() for role in roles}.difference(late)
+                there = {role for roles in self._places.roles.values() for role in roles}
                 self._waiting = {name for name in self._waiting if RoleId(name.rpartition(".")[0]) in there}
+                self._waiting.difference_update(f"{role}.main" for role in late)
                 if len(self._waiting) >= self._run.routines - len(late):
                     return
             await self._news.wait()
@@ -446,7 +471,8 @@ class Checkpointer:
             raise RolecallError(f"{assigned} was assigned while the application ran, and would be missing later")
         may_lag = {role for role in self._run.lockstep_mains if can_catch_up(self._run, role)}
         if lost := (self._checkpoints.roles & self._run.lockstep_mains).difference(roles, may_lag):
-            raise RolecallError(f"{min(lost)} is lost, and its peers would wait for it; the last one with it is kept")
+            fate = "has left" if min(lost) in self._places.dismissed else "is lost"
+            raise RolecallError(f"{min(lost)} {fate}, and its peers would wait for it; the last one with it is kept")
         states, kept = self._read_states(roles)
         counters = {role: round for role, state in states.items() if (round := round_of(state)) is not None}
         counters |= {role: reference.round for role, reference in kept.items() if reference.round is not None}

@@ -293,8 +293,8 @@ class Conductor:
         self._connections.close()
         self.places.close()
         if first := [node for node in self._nodes if node in self._stop_first]:
-            await self._call(Agent.finish, nodes=first, deadline_s=FINISH_S)
-        _, failures = await self._call(Agent.finish, deadline_s=FINISH_S)
+            await self._call(Agent.finish, self._worked, nodes=first, deadline_s=FINISH_S)
+        _, failures = await self._call(Agent.finish, self._worked, deadline_s=FINISH_S)
         for node in failures:
             if node not in self._lost:
                 self._run.log("warning", node, "has not stopped its roles in time, and is terminated")
@@ -342,6 +342,8 @@ class Conductor:
             self.places.roles.get(node, {}).pop(record.role, None)
             if record.is_dismissed:
                 self.places.dismissed.add(record.role)
+                if self._checkpointer is not None and not self._closing:
+                    self._checkpointer.note_departure(record.role)
             if not self._closing:
                 self._connections.announce_end(record.role, record.why)
         elif isinstance(record, RoutineEnded):

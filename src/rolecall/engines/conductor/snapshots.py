@@ -58,6 +58,8 @@ class SnapshotKeeper:
         """Whether a start call has had snapshots taken; these cover the nodes that were dormant then, too."""
         self._is_driving = False
         """Whether such a call is still under way."""
+        self._had_mains = False
+        """Whether main routines were at work at its last snapshots."""
         self._asked: dict[asyncio.Task[_Saved | None], list[str]] = {}
         self._late: set[str] = set()
         """The nodes whose snapshots have missed a safe point; they are not asked again until these have arrived."""
@@ -114,6 +116,7 @@ class SnapshotKeeper:
             driven = [other for other in driven if self._has_restarting(other)]
             if not driven and not self._has_restarting(node):
                 return True
+        had_mains = bool(self._places.mains)
         before = 0 if self._checkpointer is None else self._checkpointer.round
         others = self._ask(other for other in driven if other not in self._late)
         own = await self._fetch([node])
@@ -140,6 +143,7 @@ class SnapshotKeeper:
         if is_start_call:
             self._covered_by.setdefault(routine, set()).update(own)
             self._has_driven = self._is_driving = True
+            self._had_mains = had_mains
         else:  # without the roles that have moved away
             self._covered_by[routine] = set(own)
         self._rounds[routine] = before + rounds
@@ -253,7 +257,7 @@ class SnapshotKeeper:
         nodes = [node, *self._driven_nodes(node)]
         driven = {each for other in nodes for each in self._places.roles.get(other, ())} - {role}
         living = driven.difference(restored, self._run.recovering)
-        if len(calls(self._run.app)) > 1 or self._places.mains:
+        if len(calls(self._run.app)) > 1 or self._places.mains or self._had_mains:
             self._warn_of_rollback(role, living, "other routines may use them")
         elif routine not in self._rounds:
             self._warn_of_rollback(role, living, "no snapshot was taken at a safe point of the call")

@@ -653,10 +653,15 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
                 await instance.resume()  # so that its routine sees that it is to end
 
     @service(allow="manager")
-    async def finish(self) -> None:
-        """Stop all roles; return when all records have been reported."""
+    async def finish(self, has_begun: bool = True) -> None:
+        """Stop all roles; return when all records have been reported.
+
+        Unless the run `has_begun`, no element is saved: its file may hold the result of an earlier run.
+        """
         self._audit("finish", application=self.application)
         async with self._deploying:  # roles that are just being deployed as well
+            for instance in () if has_begun else self._roles:
+                instance.saves_elements = False
             await self._clear()
         await self._all_reported()
 

@@ -13,6 +13,8 @@ from rolecall.runtime.hosting.contents import (
     SCALARS,
     find_owner,
     find_parts,
+    is_dataset,
+    is_iterator,
     is_module,
     is_optimizer,
     is_plain_object,
@@ -113,6 +115,8 @@ class Baseline:
         self._digests, self._checksums, self.settings = {}, {}, {}
         if is_plain_object(value):
             self._digests[self._name] = compute_plain_digest(value) if with_checksums else None
+        elif with_checksums and (size := _count_samples(value)) is not None:
+            self._digests[self._name] = size
         if type(value) in SCALARS:
             self.settings[self._name] = read_settings(value)
             self._digests[self._name] = type(value), value
@@ -148,7 +152,10 @@ class Baseline:
     def has_plain_changes(self, value: Any) -> bool:
         """Return whether the element is an object without content, and is known to have changed."""
         if not is_plain_object(value):
-            return False
+            size = _count_samples(value)
+            return size is not None and self._digests.get(self._name, size) != size
+        if is_iterator(find_owner(value)):  # no digest shows its position
+            return True
         before = self._digests.get(self._name, b"none")
         return self.is_reported or (before is not None and before != compute_plain_digest(value))
 
@@ -197,6 +204,14 @@ def compute_plain_digest(value: Any) -> bytes:
         return fingerprint(SnapshotPacker(find_owner(value), {}).table)
     except Exception:  # of the object, which then cannot be compared
         return b""
+
+
+def _count_samples(value: Any) -> int | None:
+    """Return the length of a dataset that has no fingerprint, which shows whether it is used as a buffer."""
+    if kind_of(value) is None and is_dataset(value):
+        with suppress(Exception):  # it may have none
+            return len(value)
+    return None
 
 
 def name_objects(parts: Mapping[str, Any]) -> dict[int, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import random
 import sys
 from collections import deque
@@ -80,7 +81,12 @@ def is_private(name: str, value: Any) -> bool:
 def is_plain_object(value: Any) -> bool:
     """Return whether it is an object that may change, but has no content that a snapshot could hold."""
     owner = find_owner(value)
-    return kind_of(value) is None and not is_packaged(type(owner)) and not is_dataset(owner)
+    return kind_of(value) is None and (is_iterator(owner) or not is_packaged(type(owner))) and not is_dataset(owner)
+
+
+def is_iterator(value: Any) -> bool:
+    """Return whether it is an iterator or a generator, other than an open file."""
+    return isinstance(value, Iterator) and not isinstance(value, io.IOBase)
 
 
 def find_owner(value: Any) -> Any:
@@ -116,6 +122,19 @@ def is_optimizer(value: Any) -> bool:
 def list_optimized(optimizer: Any) -> list[Any]:
     """Return the tensors that an optimizer updates."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def get_optimizer(value: Any) -> Any:
+    """Return the attribute `optimizer` of an object such as a scheduler, or None."""
+    return getattr(value, "__dict__", {}).get("optimizer")
+
+
+def bind_optimizer(value: Any, optimizer: Any) -> None:
+    """Give an object such as a scheduler another optimizer, and also the schedulers that it consists of."""
+    if get_optimizer(value) is not None:
+        value.optimizer = optimizer
+        for inner in getattr(value, "_schedulers", ()):
+            bind_optimizer(inner, optimizer)
 
 
 def content_methods(value: Any) -> tuple[str, str] | None:

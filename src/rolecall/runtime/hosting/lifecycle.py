@@ -70,6 +70,7 @@ class RoleLifecycle(ABC):
         "node_lost",
         "proxies",
         "role",
+        "saves_elements",
         "seed",
         "since_s",
         "status",
@@ -104,6 +105,7 @@ class RoleLifecycle(ABC):
         self.since_s = node.time_s
         self.takes_work = False
         self.draining = self.leaving = False
+        self.saves_elements = True
         self.is_dismissed = False
         """Whether the role alone has been asked to end, by itself or by a manager."""
         self.is_light = False
@@ -503,10 +505,10 @@ class RoleLifecycle(ABC):
                 raise
             self.node.note_error(f"{self.id}.teardown", failure)
             self.node.dead_letter("teardown", self.id, "teardown", failure)
-            if not self._is(Status.MOVED):
+            if self.saves_elements and not self._is(Status.MOVED):
                 self._report_unsaved(failure)
         else:
-            if not self._is(Status.MOVED):
+            if self.saves_elements and not self._is(Status.MOVED):
                 await self._save()
 
     def _is(self, status: Status) -> bool:

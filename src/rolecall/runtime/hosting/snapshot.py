@@ -36,6 +36,9 @@ from rolecall.runtime.hosting.baselines import (
 from rolecall.runtime.hosting.contents import (
     SCALARS,
     annotated_type,
+    bind_optimizer,
+    find_parts,
+    get_optimizer,
     is_dataset,
     is_module,
     is_optimizer,
@@ -62,6 +65,8 @@ _BLOCK_BYTES: Final = 1 << 20
 """Smaller arrays are joined, because a message has a limited number of segments."""
 _ALIGNMENT: Final = 16
 _HINT: Final = "Give the element `snapshot()` and `restore()`"
+_BOUND: Final = "#optimizers"
+"""Among the values of elements: the optimizers, by the paths of the parts that refer to them."""
 _DATA_HINT: Final = "Prepare it in `setup()`, and keep what changes later in another element"
 
 
@@ -330,6 +335,8 @@ class RoleElements:
         present = self.list_anchors()
         anchors = {index: present[path] for index, path in body.anchors.items() if path in present}
         values = unpack(body.values, f"{self.role}: {', '.join(contents.elements)}", anchors)
+        for path, optimizer in values.get(_BOUND, {}).items():
+            bind_optimizer(parts.get(path), optimizer)
         for name in settings.keys() & self.baselines.keys() if body.has_moved else ():
             self.baselines[name].settings = settings[name]
         return {name: with_settings(name, value) for name, value in values.items() if name in self.own}
@@ -413,7 +420,8 @@ class _Capture:
         plain = [name for name in names if self._is_move and is_plain_object(elements.values[name])]
         if not held and not self._omitted and not prepared and not plain:
             return None
-        packer = SnapshotPacker(values, self._paths, self._local)
+        bound = {} if self._purpose == "file" else self._find_bound(values)
+        packer = SnapshotPacker(values | {_BOUND: bound} if bound else values, self._paths, self._local)
         self._names.update(packer.named)
         used = {path.rpartition("#")[0] for path in packer.used_parts} | packer.used_parts
         referred = [name for name, own in self._elements.parts.items() if used.intersection(own)]
@@ -441,6 +449,15 @@ class _Capture:
             needs_setup=self._is_move and any(baselines[name].needs_setup for name in names if name in baselines),
             plain={name: compute_plain_digest(elements.values[name]) for name in plain},
         )
+
+    def _find_bound(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return, for parts such as schedulers, the optimizer of each that is among the values instead of a part."""
+        parts = self._elements.all_parts.items()
+        found = {path: each for path, part in parts if is_optimizer(each := get_optimizer(part))}
+        if not (found := {path: each for path, each in found.items() if id(each) not in self._paths}):
+            return {}
+        stored = {id(each) for name, value in values.items() for each in find_parts(name, value).values()}
+        return {path: each for path, each in found.items() if id(each) in stored}
 
     def has_changed(self, name: str) -> bool:
         """Return whether an element differs from its baseline."""
