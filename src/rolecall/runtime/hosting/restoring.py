@@ -12,7 +12,7 @@ from typing import Any
 
 from rolecall.core.randomness import is_packaged
 from rolecall.runtime.hosting.baselines import Baseline, compute_plain_digest
-from rolecall.runtime.hosting.contents import is_private, kind_of
+from rolecall.runtime.hosting.contents import is_iterator, is_private, kind_of
 from rolecall.runtime.hosting.elements import ElementOwner, ElementSource, loaded_elements, restore_elements
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
 
@@ -77,7 +77,8 @@ class Restoration:
             if contents is not None:
                 await self._load(self._track_prepared, ([n for n in contents.prepared if n in elements.own],))
         for name, digest in contents.plain.items() if contents is not None else ():
-            if digest != await self._load(compute_plain_digest, (self._elements.values.get(name),)):
+            value = self._elements.values.get(name)
+            if is_iterator(value) or digest != await self._load(compute_plain_digest, (value,)):
                 self._warn(f"the element {name!r} had changed, and is reset. Give it `snapshot()` and `restore()`")
 
     async def _restore(self) -> None:

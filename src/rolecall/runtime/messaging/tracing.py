@@ -213,4 +213,4 @@ def record_waiting(host: Any, what: str, callee: RoleId | None = None) -> Abstra
     node = host.node
     if node.watches_waits and host.id.name != "node":
         return node.waits.make_single(host, what, callee)  # type: ignore[no-any-return]
-    return _NOT_TRACED if node.tracer is None else node.tracer.waiting(host.id)  # type: ignore[no-any-return]
+    return _NOT_TRACED if node.tracer is None else node.tracer.waiting(host.id)

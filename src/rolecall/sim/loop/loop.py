@@ -186,7 +186,7 @@ class VirtualLoop(NumberingLoop):
 
         def end() -> None:
             for task in sorted(self._tasks, key=hash):  # asyncio reports one only once nothing refers to it
-                if task._log_traceback:  # type: ignore[attr-defined]
+                if task._log_traceback:
                     self.call_exception_handler({"message": f"{task.get_name()} failed", "exception": task.exception()})
             self.on_bug = before
 
