@@ -494,5 +494,6 @@ def test_relate_prints_what_has_no_effect(rolecall: Rolecall, adding: dict[str, 
     assert "has no relationship 'adder'" in rolecall("relate", "n1/typing", "adder", "--alias", "adders").err
     assert rolecall("relate", "n1", "adders", "n2/adder").err == ""
     assert rolecall("move", "n1/typing", "--to", "n2").code == 0
+    assert rolecall("relate", "n1", "unrelated", "n1/adder").err == ""
     assert "n1/typing has moved away" in rolecall("relate", "n1", "adders", "n1/adder").err
     assert rolecall("stop", "n1/typing").code == 0

@@ -55,6 +55,12 @@ class InHandler(Driver):
         bug()
 
 
+class Misspelled(Driver):
+    @rc.on("counter", Counter.added)
+    async def seen(self, source: rc.RoleId, count: int) -> None:
+        await self.counter.ad()
+
+
 class InTeardown(Driver):
     async def teardown(self) -> None:
         bug()
@@ -95,6 +101,11 @@ def finish(application, prepare=lambda sim: None, **options):
 def test_a_strict_simulation_raises_what_a_run_tolerates(driver, conductor):
     with pytest.raises(ZeroDivisionError, match="the bug"):
         finish(app(driver), strict=True, on_failure="continue", conductor=conductor)
+
+
+def test_a_strict_simulation_raises_a_misuse_of_rolecall():
+    with pytest.raises(rc.errors.NotAChannel):
+        finish(app(Misspelled), strict=True)
 
 
 def test_an_error_in_training_is_tolerated_unless_the_simulation_is_strict():

@@ -436,7 +436,7 @@ class _Expansion:
             for key in ("save", "restore")
             if (file := getattr(spec, key)) is not None
         }
-        saver = scope.node, () if spec.share == "node" else path
+        saver = scope.node, (slot,) if spec.share == "node" else path
         if "save" in files and (first := self._savers.setdefault(files["save"], saver)) != saver:
             problem = "nodes that share a file system overwrite each other's file. Put $node into its name"
             if first[0] == scope.node:

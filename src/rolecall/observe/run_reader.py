@@ -182,7 +182,7 @@ class RunReader:
 
     @property
     def model_role(self) -> str | None:
-        """The role that has the run's model, if the trace or `app.yaml` names one."""
+        """The role that has the run's model, as the trace names it, or without a trace, `app.yaml`."""
         return (self._header or self._configured or TraceHeader()).model_role
 
     @property

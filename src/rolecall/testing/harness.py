@@ -387,6 +387,6 @@ def simulation(app: App | str | Path, **options: Any) -> Simulation:
             conductor: "outside" of the network, or on a "node" of it, which faults hit like others; `schedule` names
                 it `conductor`. It works over links there, as it does for processes.
             strict: raise the first error of a role's code, also one that the application would tolerate or only log.
-                rolecall's own errors, such as `Refused` and `RoleLost`, do not count.
+                Errors that faults cause, such as `RoleLost` and `DeadlineExceeded`, do not count, nor does `Refused`.
     """
     return Simulation(app, **options)

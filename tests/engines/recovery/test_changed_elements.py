@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import msgspec
 import pytest
 import torch
@@ -73,6 +75,7 @@ class Feeding(rc.Role):
     replay: Replay = rc.element(default=Replay)
     unchanged: Replay = rc.element(default=Replay)
     feed: object = rc.element(default=make_feed)
+    unchanged_rates: object = rc.element(default=lambda: itertools.repeat(0.1))
     state = rc.State(Rates)
 
     async def main(self) -> None:

@@ -118,6 +118,13 @@ class Waiter(rc.Role):
     async def main(self) -> None:
         producer = self.group.at(0)
         match self.how:
+            case "lost reply":
+                await self.safe_point()
+                await self.done.take()
+            case "background":
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(producer.run)
+                    await anyio.sleep(1000)
             case "take":
                 await self.done.take()
             case "collect":
@@ -137,7 +144,9 @@ class Waiter(rc.Role):
 
 
 def make_waiting(how, **options):
-    producer = rc.RoleSpec(Producer, {"is_called": how in ("call", "handle", "group", "stream"), **options})
+    producer = rc.RoleSpec(
+        Producer, {"is_called": how in ("call", "handle", "group", "stream", "background"), **options}
+    )
     roles = {"a": {"r": producer}, "b": {"r": rc.RoleSpec(Waiter, {"how": how})}}
     app = make_app(roles, {"a": {"waiters": "b/r"}, "b": {"group": "a/r"}})
     return rc.with_policy(app, "fail", hung_after_s=5)
@@ -155,6 +164,45 @@ def test_a_routine_that_waits_for_one_which_makes_progress_does_not_hang(how):
 def test_the_role_that_hangs_is_blamed_and_not_the_one_that_waits_for_it(how):
     with pytest.raises(rc.errors.ApplicationFailed, match=r"^a/r\b.*it hangs"):
         simulate(make_waiting(how, hangs_at=12))
+
+
+@pytest.mark.parametrize("how", ["lost reply", "background"])
+def test_the_progress_of_another_role_does_not_hide_a_hang(how):
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"^b/r\b.*it hangs") as raised:
+        simulate(make_waiting(how))
+    assert raised.value.history.states["a/r"].n < 10
+
+
+class Barrier(rc.Role):
+    async def setup(self) -> None:
+        self.arrived, self.changed = {}, anyio.Condition()
+
+    @rc.service(concurrent=True)
+    async def meet(self, round: int) -> None:
+        async with self.changed:
+            self.arrived.setdefault(round, set()).add(rc.caller())
+            self.changed.notify_all()
+            while len(self.arrived[round]) < 2:
+                await self.changed.wait()
+
+
+class Meeting(rc.Role):
+    barrier: Barrier = rc.one()
+
+    async def main(self) -> None:
+        await self.safe_point()
+        if self.id.home == "late":
+            await anyio.sleep(3)
+            await self.safe_point()
+            await anyio.sleep(1000)
+        await self.barrier.meet(0)
+
+
+def test_a_barrier_is_not_blamed_for_the_routine_that_never_reaches_it():
+    roles = {"early": {"r": Meeting}, "late": {"r": Meeting}, "server": {"r": Barrier}}
+    app = make_app(roles, {"{early,late}": {"barrier": "server/r"}})
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"^late/r\b.*it hangs"):
+        simulate(rc.with_policy(app, "fail", hung_after_s=5))
 
 
 def test_a_routine_hangs_if_it_waits_for_a_message_that_no_other_can_send():

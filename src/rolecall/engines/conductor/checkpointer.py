@@ -373,8 +373,7 @@ class Checkpointer:
                 await self._written.wait()
             self._round += done
             if scope.cancelled_caught:
-                hint = "Give checkpoint_every if routines differ in speed, and let one that is done return"
-                self._report_unsaved(f"not all roles finished the round in time. {hint}")
+                self._report_unsaved("not all roles finished the round in time")
                 return
             taken = await self._taken()
             if not (self._run.stopped or self._run.routines):  # no round will be repeated

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from math import inf
 from typing import Final
 
@@ -15,7 +15,7 @@ from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.activity import NodeActivity
 from rolecall.engines.node.agent import Agent
-from rolecall.runtime.hosting.waits import RoleWait
+from rolecall.runtime.hosting.waits import RoleWait, WaitKind
 
 LEAST_S: Final = 60.0
 FACTOR: Final = 10
@@ -57,7 +57,7 @@ class HangDetector:
 
     async def _watch_always(self, limit_s: float) -> None:
         seen_s: dict[str, float] = {}  # of routines that have passed no safe point yet
-        excused_s: dict[str, float] = {}  # when each was last seen waiting for others that are at work
+        cleared_s: dict[str, float] = {}  # when each was last found to have a good reason to wait
         while True:
             await anyio.sleep(limit_s / LOOKS)
             if self._is_saving():
@@ -69,13 +69,35 @@ class HangDetector:
             if not (times := {name: seconds for name, seconds in times.items() if seconds >= limit_s}):
                 continue
             found, _ = await self._members.call(Agent.activity, limit_s, deadline_s=limit_s / LOOKS)
-            excused_s |= dict.fromkeys(_list_excused(self._running(), found.values()), now_s)
-            times = {name: min(seconds, now_s - excused_s.get(name, -inf)) for name, seconds in times.items()}
+            tasks = {name: kind for each in found.values() for name, kind in each.tasks.items()}
+            cleared_s |= dict.fromkeys(self._list_patient(times, seen_s, tasks, found.values()), now_s)
+            times = {name: min(seconds, now_s - cleared_s.get(name, -inf)) for name, seconds in times.items()}
+            # A callee may in turn wait for a routine, as a barrier does. That one gets the time to become overdue.
+            callers = [name for name in times if tasks.get(name) == "call"] if idle.keys() - tasks.keys() else []
+            ranks = times | {name: times[name] - limit_s for name in callers}
             # One at a time: the others may only be waiting for it.
-            if times[name := max(times, key=times.__getitem__)] >= limit_s:
+            if ranks[name := max(ranks, key=ranks.__getitem__)] >= limit_s:
                 seen_s.pop(name, None)
+                cleared_s |= dict.fromkeys(callers, now_s)
                 if self._blame(name, times[name], found.values(), " (recovery.hung_after_s)", is_last=False):
                     await anyio.sleep(limit_s)  # for the routine to finish its round without them
+
+    def _list_patient(
+        self,
+        overdue: Iterable[str],
+        without_rounds: Collection[str],
+        tasks: Mapping[str, WaitKind],
+        found: Collection[NodeActivity],
+    ) -> list[str]:
+        """Return the routines that await tasks which pass safe points, or that only listen while others work."""
+        _, served = _split_waits(found)
+        listening = {name for name, kind in tasks.items() if kind == "message"}
+        working = {*self._running(), *(name for each in found for name in each.advancing)} - listening
+        listeners = [name for name in overdue if working and name in listening and name in without_rounds]
+        for name in listeners:
+            self._run.warn_once(name, "it waits for a message, and is not taken for hung while other routines work")
+        callers = [name for name in overdue if name in tasks and name not in listening]
+        return listeners + [name for name in callers if name.rpartition(".")[0] in served]
 
     async def _watch_for_standstill(self, least_s: float) -> None:
         """End one routine at a time once no role of the run has been at work for `least_s`."""
@@ -117,7 +139,7 @@ class HangDetector:
             return False
         routines = {RoleId(each.rpartition(".")[0]): each for each in running}
         at_work = dict.fromkeys(routines, True) | {role: does for each in found for role, does in each.handling.items()}
-        waits = [wait for wait in _list_stalled(found) if wait.waited_s >= idle_s / 2]
+        waits = [wait for wait in _split_waits(found)[0] if wait.waited_s >= idle_s / 2]
         culprits = [role for role in _follow_waits(RoleId(name.rpartition(".")[0]), waits) if role in at_work]
         culprits = [role for role in culprits if at_work[role]] or culprits  # not all waits are recorded
         for role in culprits:
@@ -135,30 +157,23 @@ class HangDetector:
         return {name: None if times is None else times.idle_s for name, times in running}, longest_s
 
 
-def _list_stalled(found: Collection[NodeActivity]) -> list[RoleWait]:
-    """Return the waits without those for tasks that pass safe points, directly or through other roles."""
+def _split_waits(found: Collection[NodeActivity]) -> tuple[list[RoleWait], set[RoleId]]:
+    """Return the waits that are stalled, and the roles that have only other waits.
+
+    A member holds up no wait if its task passes safe points, or if it is one of those roles itself.
+    """
     advancing = {name for each in found for name in each.advancing}
     waits = [wait for each in found for wait in each.waits]
-    relaying: set[RoleId] = set()
+    served: set[RoleId] = set()
     while True:
         stalled = []
         for wait in waits:
-            fine = relaying | {who for who in wait.members for name in wait.channels if f"{who}.{name}" in advancing}
-            if members := {who: condition for who, condition in wait.members.items() if who not in fine}:
+            working = {who for who in wait.members for name in wait.channels if f"{who}.{name}" in advancing}
+            if members := {who: how for who, how in wait.members.items() if who not in working and who not in served}:
                 stalled.append(msgspec.structs.replace(wait, members=members))
-        before, relaying = relaying, {wait.role for wait in waits} - {wait.role for wait in stalled}
-        if relaying == before:
-            return stalled
-
-
-def _list_excused(routines: Collection[str], found: Collection[NodeActivity]) -> list[str]:
-    """Return the routines that wait only for tasks that pass safe points, or for messages that others may yet send."""
-    waiting = {wait.role for each in found for wait in each.waits}
-    relaying = waiting - {wait.role for wait in _list_stalled(found)}
-    listening = {name for each in found for name in each.listening if name.rpartition(".")[0] not in waiting}
-    if listening.issuperset(routines) and not any(set(each.advancing) - listening for each in found):
-        listening = set()
-    return [name for name in routines if name in listening or name.rpartition(".")[0] in relaying]
+        before, served = served, {wait.role for wait in waits} - {wait.role for wait in stalled}
+        if served == before:
+            return stalled, served
 
 
 def _follow_waits(first: RoleId, waits: Collection[RoleWait]) -> list[RoleId]:

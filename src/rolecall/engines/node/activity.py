@@ -11,7 +11,7 @@ from rolecall.engines.node.restarting import RoutineProgress
 from rolecall.engines.node.saving import list_roles
 from rolecall.runtime.hosting.activity import ActivityProbe, is_occupied
 from rolecall.runtime.hosting.node import Node
-from rolecall.runtime.hosting.waits import RoleWait
+from rolecall.runtime.hosting.waits import RoleWait, WaitKind
 
 _HELD = (Status.STARTING, Status.PAUSING, Status.PAUSED)
 
@@ -26,7 +26,7 @@ class NodeActivity(msgspec.Struct, frozen=True):
         waits: whom roles wait for.
         handling: the roles that are handling a call, and whether each is occupied with more than waiting for messages.
         advancing: the routines and tasks that have lately passed a safe point.
-        listening: the tasks that wait for a message or an event, if the application sets `hung_after_s`.
+        tasks: what each waiting task waits for, by name, if the application sets `hung_after_s`.
     """
 
     is_busy: bool
@@ -35,7 +35,7 @@ class NodeActivity(msgspec.Struct, frozen=True):
     waits: list[RoleWait]
     handling: dict[RoleId, bool]
     advancing: list[str] = []
-    listening: list[str] = []
+    tasks: dict[str, WaitKind] = {}
 
 
 def read_activity(
@@ -51,4 +51,4 @@ def read_activity(
     held = [RoleId(routine.rpartition(".")[0]) for routine in (() if node.gate is None else node.gate.waiting)]
     handling = {instance.id: is_occupied(instance) for instance in roles if instance.running}
     steps, advancing = node.computations + progress.rounds, progress.list_advancing(least_s)
-    return NodeActivity(is_busy, steps, held, node.waits.current(), handling, advancing, node.waits.list_listeners())
+    return NodeActivity(is_busy, steps, held, node.waits.current(), handling, advancing, node.waits.list_tasks())

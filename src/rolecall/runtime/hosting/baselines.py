@@ -30,6 +30,7 @@ from rolecall.wire.serialization.extensions import is_torch
 from rolecall.wire.serialization.inspection import fingerprint
 
 UNCHANGED: Final = object()
+ITERATOR_HINT: Final = "Keep an index in the role's state instead"
 LARGE_BYTES: Final = 1 << 16
 """The size from which an unchanged frozen tensor of a module is replaced by its checksum."""
 
@@ -150,12 +151,10 @@ class Baseline:
         return self._devices.get(path, {}) == list_devices(module)
 
     def has_plain_changes(self, value: Any) -> bool:
-        """Return whether the element is an object without content, and is known to have changed."""
+        """Return whether the element is a dataset or another object without content, and is known to have changed."""
         if not is_plain_object(value):
             size = _count_samples(value)
             return size is not None and self._digests.get(self._name, size) != size
-        if is_iterator(find_owner(value)):  # no digest shows its position
-            return True
         before = self._digests.get(self._name, b"none")
         return self.is_reported or (before is not None and before != compute_plain_digest(value))
 
@@ -204,6 +203,13 @@ def compute_plain_digest(value: Any) -> bytes:
         return fingerprint(SnapshotPacker(find_owner(value), {}).table)
     except Exception:  # of the object, which then cannot be compared
         return b""
+
+
+def has_hidden_position(value: Any) -> bool:
+    """Return whether an object is an iterator whose digest does not show how far it has advanced."""
+    with suppress(Exception):  # of the object
+        return is_iterator(owner := find_owner(value)) and bool(SnapshotPacker(owner, {}).problems)
+    return False
 
 
 def _count_samples(value: Any) -> int | None:

@@ -217,19 +217,18 @@ class ManagementRole(Role):
         return self._set(role, relationship, Target(alias=of))
 
     def _set(self, role: RoleId | None, relationship: str, target: Target, added: Sequence[str] = ()) -> list[str]:
+        select, here = self._node.directory.select, {instance.id for instance in self._node.instances}
+        away = [each for each in select([f"{self._node.name}/*"]) if each not in here] if role is None else []
+        missed = [each for each in away if self._node.target(each.name, relationship)]
         self._audit("relate", role=role, relationship=relationship, targets=target.patterns, alias=target.alias)
         self._node.relate(self._node.local_name(role) if role is not None else None, relationship, target)
         change = Related(role, relationship, list(target.patterns), target.alias)
         self._runtime.topic(ManagementRole.related.topic).publish(change)
-        select = self._node.directory.select
         warnings = [
             f"{relationship}: {new} matches no role, unless one joins later" for new in added if not select([new])
         ]
-        if role is None:
-            here = {instance.id for instance in self._node.instances}
-            away = [each for each in select([f"{self._node.name}/*"]) if each not in here]
-            warnings += [f"{each} has moved away and keeps its {relationship}. Relate it by its id" for each in away]
-        elif role != self.id:
+        warnings += [f"{each} has moved away and keeps its {relationship}. Relate it by its id" for each in missed]
+        if role is not None and role != self.id:
             warnings += self._describe_unused(self._any_instance(role), relationship)
         for text in warnings:
             self._node.log("warning", role or RoleId(self._node.name), text)

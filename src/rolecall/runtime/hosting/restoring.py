@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any
 
 from rolecall.core.randomness import is_packaged
-from rolecall.runtime.hosting.baselines import Baseline, compute_plain_digest
-from rolecall.runtime.hosting.contents import is_iterator, is_private, kind_of
+from rolecall.runtime.hosting.baselines import ITERATOR_HINT, Baseline, compute_plain_digest, has_hidden_position
+from rolecall.runtime.hosting.contents import is_private, kind_of
 from rolecall.runtime.hosting.elements import ElementOwner, ElementSource, loaded_elements, restore_elements
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
 
@@ -78,7 +78,9 @@ class Restoration:
                 await self._load(self._track_prepared, ([n for n in contents.prepared if n in elements.own],))
         for name, digest in contents.plain.items() if contents is not None else ():
             value = self._elements.values.get(name)
-            if is_iterator(value) or digest != await self._load(compute_plain_digest, (value,)):
+            if has_hidden_position(value):
+                self._warn(f"the element {name!r} is an iterator, and begins again. {ITERATOR_HINT}")
+            elif digest != await self._load(compute_plain_digest, (value,)):
                 self._warn(f"the element {name!r} had changed, and is reset. Give it `snapshot()` and `restore()`")
 
     async def _restore(self) -> None:

@@ -26,9 +26,11 @@ from rolecall.core.role import Role
 from rolecall.core.tensor_buffers import Array
 from rolecall.runtime.hosting.anchors import AnchoredUnpacker, find_anchors
 from rolecall.runtime.hosting.baselines import (
+    ITERATOR_HINT,
     UNCHANGED,
     Baseline,
     compute_plain_digest,
+    has_hidden_position,
     index_objects,
     name_objects,
     read_part,
@@ -497,6 +499,8 @@ class _Capture:
             kind = kind_of(part)
             if kind is None and self._purpose == "changes":
                 baseline = self._elements.baselines.get(name) or Baseline(name, None)
+                if has_hidden_position(part):
+                    raise NotPortable("snapshots do not hold the position of an iterator", ITERATOR_HINT)
                 if baseline.has_plain_changes(part):
                     raise NotPortable(f"it has changed, and snapshots do not hold a {type(part).__qualname__}")
             if kind is None or (kind == "fingerprint" and not self._is_move):

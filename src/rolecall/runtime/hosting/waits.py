@@ -26,6 +26,8 @@ SILENT_S: Final = 6.0
 """A node that has been silent for this long has missed a heartbeat."""
 NAMED: Final = 5
 
+WaitKind: TypeAlias = Literal["members", "call", "message"]
+"""Some members of a group; a single call; or an item of an inbox or a subscription."""
 Condition: TypeAlias = Literal["alive", "silent", "lost"]
 _EXPLAINED: Final[dict[Condition, str]] = {
     "alive": "its node is alive: the role is hung or slow",
@@ -59,7 +61,7 @@ class RoleWait(msgspec.Struct, frozen=True):
 class OpenWait:
     """A context manager that records one wait of a role; the callables are used only when somebody asks."""
 
-    __slots__ = ("began_s", "ends_s", "host", "listener", "missing", "round", "warned_s", "what")
+    __slots__ = ("began_s", "ends_s", "host", "kind", "missing", "round", "task", "warned_s", "what")
 
     def __init__(
         self, host: Any, what: str, round: int | Callable[[], int | None] | None,
@@ -70,13 +72,16 @@ class OpenWait:
         self.round = round
         self.missing = missing
         self.ends_s = ends_s
-        self.listener: str | None = None
-        """The name of the task, if it waits for a message or an event."""
+        self.kind: WaitKind = "members"
+        self.task = ""
+        """The name of the task that waits, if the node `watches_waits`."""
         self.began_s = 0.0
         self.warned_s = 0.0
 
     def __enter__(self) -> None:
         self.began_s = self.host.node.time_s
+        if self.host.node.watches_waits and (task := asyncio.current_task()) is not None:
+            self.task = task.get_name()
         self.host.node.waits.begin(self)
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
@@ -110,16 +115,15 @@ class NodeWaits:
         """Return the waits that are open now, the oldest first."""
         return [report for wait in self._open if (report := wait.report()).members]
 
-    def make_single(self, host: Any, what: str, callee: RoleId | None) -> OpenWait:
-        """Return the wait of the running task for one call, or without a `callee`, for a message or an event."""
+    def open_single(self, host: Any, what: str, callee: RoleId | None) -> OpenWait:
+        """Return a wait for one call, or without a `callee`, for a message or an event."""
         wait = OpenWait(host, what, None, lambda: () if callee is None else (callee,))
-        if callee is None and (task := asyncio.current_task()) is not None:
-            wait.listener = task.get_name()
+        wait.kind = "message" if callee is None else "call"
         return wait
 
-    def list_listeners(self) -> list[str]:
-        """Return the names of the tasks that wait for a message or an event."""
-        return [wait.listener for wait in self._open if wait.listener is not None]
+    def list_tasks(self) -> dict[str, WaitKind]:
+        """Return what each task waits for, by its name; of nested waits, the outermost counts."""
+        return {wait.task: wait.kind for wait in reversed(self._open) if wait.task}
 
     def has_deadline_after(self, time_s: float) -> bool:
         """Return whether a wait has a deadline that is later than a time of the event loop."""
@@ -149,7 +153,7 @@ class NodeWaits:
         self._is_checking = bool(self._open)
         if self._is_checking:
             self._schedule_check()
-        for wait in list(self._open):
+        for wait in [each for each in self._open if each.kind == "members"]:  # the conductor watches the others
             longest_s = self._longest_s.get((wait.host.id, wait.what))
             patience_s = FIRST_PATIENCE_S if longest_s is None else max(PATIENCE_S, UNUSUAL * longest_s)
             waited_s = wait.host.node.time_s - wait.began_s

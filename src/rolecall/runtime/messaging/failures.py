@@ -43,10 +43,13 @@ def failure_of(error: BaseException, where: str) -> Exception | None:
 
 
 def is_bug(error: object) -> TypeGuard[Exception]:
-    """Return whether an error is not one of rolecall's own, which a correct role also meets when others fail."""
+    """Return whether an error shows a fault in the code, unlike those that a correct role meets when others fail."""
     if isinstance(error, ExceptionGroup):
         return any(map(is_bug, error.exceptions))
-    return isinstance(error, Exception) and not isinstance(error, errors.RolecallError)
+    if isinstance(error, errors.UnknownRole | errors.RelationshipError | errors.LifecycleError | errors.NotAllowed):
+        return False  # the other role may just have gone
+    is_misuse = isinstance(error, errors.CallerError | errors.ExitCalled)
+    return is_misuse or (isinstance(error, Exception) and not isinstance(error, errors.RolecallError))
 
 
 def is_foreign_cancellation(error: BaseException) -> bool:

@@ -212,5 +212,5 @@ def record_waiting(host: Any, what: str, callee: RoleId | None = None) -> Abstra
     """Return the context of a role's wait for a channel of a `callee`, or for its own inbox or subscription."""
     node = host.node
     if node.watches_waits and host.id.name != "node":
-        return node.waits.make_single(host, what, callee)  # type: ignore[no-any-return]
+        return node.waits.open_single(host, what, callee)  # type: ignore[no-any-return]
     return _NOT_TRACED if node.tracer is None else node.tracer.waiting(host.id)
