@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 
+import anyio
 import msgspec
 import pytest
 import torch
@@ -67,6 +68,10 @@ class Replay(Dataset):
         return len(self.items)
 
 
+def make_rates():
+    return itertools.repeat(0.1)
+
+
 def make_feed():
     return (number for number in range(99))
 
@@ -75,7 +80,7 @@ class Feeding(rc.Role):
     replay: Replay = rc.element(default=Replay)
     unchanged: Replay = rc.element(default=Replay)
     feed: object = rc.element(default=make_feed)
-    unchanged_rates: object = rc.element(default=lambda: itertools.repeat(0.1))
+    unchanged_rates: object = rc.element(default=make_rates)
     state = rc.State(Rates)
 
     async def main(self) -> None:
@@ -86,6 +91,30 @@ class Feeding(rc.Role):
 
 def test_the_log_names_an_iterator_and_a_dataset_that_has_grown(tmp_path, caplog):
     rc.run_sync(make_app(a=rc.RoleSpec(Feeding)), engine="sim", checkpoints=tmp_path)
+    assert ["feed" in caplog.text, "replay" in caplog.text, "unchanged" in caplog.text] == [True, True, False]
+
+
+class Moving(Feeding):
+    async def main(self) -> None:
+        if not self.state.rates:
+            self.state.rates.append(1.0)
+            self.replay.items.append(next(self.feed))
+            await anyio.sleep(5)
+        await self.safe_point()
+
+
+class Mover(rc.Role):
+    node: rc.NodeRole = rc.one()
+
+    async def main(self) -> None:
+        await anyio.sleep(1)
+        await self.node.move(rc.RoleId("a/r"), "b")
+
+
+def test_a_move_names_an_iterator_and_a_dataset_that_has_grown(caplog):
+    app = make_app(a=rc.RoleSpec(Moving), b=rc.RoleSpec(Mover))
+    related = {"b/r": {"node": "a/node"}, "a/node": {"manager": "b/r"}}
+    rc.run_sync(msgspec.structs.replace(app, relationships=related), engine="sim")
     assert ["feed" in caplog.text, "replay" in caplog.text, "unchanged" in caplog.text] == [True, True, False]
 
 

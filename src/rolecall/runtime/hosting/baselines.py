@@ -114,10 +114,8 @@ class Baseline:
         """Record the present contents; without checksums, only those for which that costs nothing."""
         self._is_tracked = True
         self._digests, self._checksums, self.settings = {}, {}, {}
-        if is_plain_object(value):
+        if is_plain_object(self._name, value):
             self._digests[self._name] = compute_plain_digest(value) if with_checksums else None
-        elif with_checksums and (size := _count_samples(value)) is not None:
-            self._digests[self._name] = size
         if type(value) in SCALARS:
             self.settings[self._name] = read_settings(value)
             self._digests[self._name] = type(value), value
@@ -151,10 +149,9 @@ class Baseline:
         return self._devices.get(path, {}) == list_devices(module)
 
     def has_plain_changes(self, value: Any) -> bool:
-        """Return whether the element is a dataset or another object without content, and is known to have changed."""
-        if not is_plain_object(value):
-            size = _count_samples(value)
-            return size is not None and self._digests.get(self._name, size) != size
+        """Return whether the element is an object without content, and is known to have changed."""
+        if not is_plain_object(self._name, value):
+            return False
         before = self._digests.get(self._name, b"none")
         return self.is_reported or (before is not None and before != compute_plain_digest(value))
 
@@ -198,8 +195,10 @@ class Baseline:
 
 
 def compute_plain_digest(value: Any) -> bytes:
-    """Return a checksum of the attributes of any object, without those that belong to this process."""
+    """Return a checksum of the attributes of any object, without those of this process; of a dataset, its length."""
     try:
+        if is_dataset(find_owner(value)):
+            return str(len(find_owner(value))).encode()
         return fingerprint(SnapshotPacker(find_owner(value), {}).table)
     except Exception:  # of the object, which then cannot be compared
         return b""
@@ -210,14 +209,6 @@ def has_hidden_position(value: Any) -> bool:
     with suppress(Exception):  # of the object
         return is_iterator(owner := find_owner(value)) and bool(SnapshotPacker(owner, {}).problems)
     return False
-
-
-def _count_samples(value: Any) -> int | None:
-    """Return the length of a dataset that has no fingerprint, which shows whether it is used as a buffer."""
-    if kind_of(value) is None and is_dataset(value):
-        with suppress(Exception):  # it may have none
-            return len(value)
-    return None
 
 
 def name_objects(parts: Mapping[str, Any]) -> dict[int, str]:

@@ -78,10 +78,13 @@ def is_private(name: str, value: Any) -> bool:
     return name.rpartition("_")[2] == "data" and type(value) not in SCALARS and kind_of(value) in ("whole", None)
 
 
-def is_plain_object(value: Any) -> bool:
-    """Return whether it is an object that may change, but has no content that a snapshot could hold."""
-    owner = find_owner(value)
-    return kind_of(value) is None and (is_iterator(owner) or not is_packaged(type(owner))) and not is_dataset(owner)
+def is_plain_object(name: str, value: Any) -> bool:
+    """Return whether an element may change, but has no content that a snapshot could hold."""
+    if kind_of(value) is not None:
+        return False
+    if is_dataset(owner := find_owner(value)):
+        return not is_private(name, value)  # it may be a replay buffer
+    return is_iterator(owner) or not is_packaged(type(owner))
 
 
 def is_iterator(value: Any) -> bool:

@@ -416,7 +416,7 @@ class _Builder:
                 self._instance.role.logger.warning(text, self.where, type(value).__name__, other, hint)
             if self._copied_bytes is not None:
                 await self._track_copy(value)
-            elif value is not None and self._may_change(value):
+            elif value is not None and (kind_of(value) is not None or is_plain_object(self._declared.name, value)):
                 self._instance.baselines[self._declared.name] = await self._track(value)
             return value
         if key not in node.shared_elements:
@@ -424,11 +424,6 @@ class _Builder:
         value = await node.shared_elements[key].get()
         check_element(self._instance.id, self._declared, value)
         return value
-
-    def _may_change(self, value: Any) -> bool:
-        """Return whether an element needs a baseline; a dataset that is not raw data may be a replay buffer."""
-        is_buffer = is_dataset(value) and not is_private(self._declared.name, value)
-        return kind_of(value) is not None or is_plain_object(value) or is_buffer
 
     async def build_tracked(self) -> tuple[Any, Baseline]:
         """Return a new element and its baseline, without giving either to the role."""

@@ -419,7 +419,7 @@ class _Capture:
             prepared = [name for name in prepared if not _Capture(elements, "changes").has_changed(name)]
         else:
             prepared = [n for n in prepared if self._purpose == "changes" and n not in (*held, *self._omitted)]
-        plain = [name for name in names if self._is_move and is_plain_object(elements.values[name])]
+        plain = [name for name in names if self._is_move and is_plain_object(name, elements.values[name])]
         if not held and not self._omitted and not prepared and not plain:
             return None
         bound = {} if self._purpose == "file" else self._find_bound(values)
