@@ -104,6 +104,12 @@ class Producer(rc.Role):
         await self.finished.emit(1)
         await self.waiters.put(Waiter.done, 1)
 
+    @rc.service
+    async def result(self) -> int:
+        while self.state.n < 20:  # noqa: ASYNC110
+            await anyio.sleep(0.1)
+        return self.state.n
+
     @rc.stream
     async def stall(self) -> AsyncIterator[int]:
         await anyio.sleep(1000)
@@ -134,6 +140,8 @@ class Waiter(rc.Role):
                     await events.collect(self.group)
             case "call":
                 await producer.run()
+            case "result":
+                await producer.result()
             case "handle":
                 await (await producer.run.start()).result()
             case "group":
@@ -152,7 +160,7 @@ def make_waiting(how, **options):
     return rc.with_policy(app, "fail", hung_after_s=5)
 
 
-WAYS = ["take", "collect", "events", "call", "handle", "group"]
+WAYS = ["take", "collect", "events", "call", "result", "handle", "group"]
 
 
 @pytest.mark.parametrize("how", WAYS)

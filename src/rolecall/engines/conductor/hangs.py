@@ -78,7 +78,7 @@ class HangDetector:
             # One at a time: the others may only be waiting for it.
             if ranks[name := max(ranks, key=ranks.__getitem__)] >= limit_s:
                 seen_s.pop(name, None)
-                cleared_s |= dict.fromkeys(callers, now_s)
+                cleared_s |= dict.fromkeys(() if name in callers else callers, now_s)
                 if self._blame(name, times[name], found.values(), " (recovery.hung_after_s)", is_last=False):
                     await anyio.sleep(limit_s)  # for the routine to finish its round without them
 
@@ -90,12 +90,17 @@ class HangDetector:
         found: Collection[NodeActivity],
     ) -> list[str]:
         """Return the routines that await tasks which pass safe points, or that only listen while others work."""
-        _, served = _split_waits(found)
-        listening = {name for name, kind in tasks.items() if kind == "message"}
+        stalled, served = _split_waits(found)
+        calling = served.union(wait.role for wait in stalled)
+        listening = {
+            name for name, kind in tasks.items() if kind == "message" or name.rpartition(".")[0] not in calling
+        }
         working = {*self._running(), *(name for each in found for name in each.advancing)} - listening
         listeners = [name for name in overdue if working and name in listening and name in without_rounds]
         for name in listeners:
-            self._run.warn_once(name, "it waits for a message, and is not taken for hung while other routines work")
+            self._run.warn_once(
+                name, "it only waits for other roles, and is not taken for hung while other routines work"
+            )
         callers = [name for name in overdue if name in tasks and name not in listening]
         return listeners + [name for name in callers if name.rpartition(".")[0] in served]
 
@@ -160,10 +165,17 @@ class HangDetector:
 def _split_waits(found: Collection[NodeActivity]) -> tuple[list[RoleWait], set[RoleId]]:
     """Return the waits that are stalled, and the roles that have only other waits.
 
-    A member holds up no wait if its task passes safe points, or if it is one of those roles itself.
+    A member holds up no wait if its task passes safe points, or if it is one of those roles itself. A single call to a
+    role of which another routine passes safe points is left out, since it may be waiting for that routine's result.
     """
     advancing = {name for each in found for name in each.advancing}
-    waits = [wait for each in found for wait in each.waits]
+    busy = {name.rpartition(".")[0] for name in advancing}
+    waits = [
+        wait
+        for each in found
+        for wait in each.waits
+        if wait.kind != "call" or all(who not in busy or f"{who}.{wait.what}" in advancing for who in wait.members)
+    ]
     served: set[RoleId] = set()
     while True:
         stalled = []

@@ -36,7 +36,7 @@ _EXPLAINED: Final[dict[Condition, str]] = {
 }
 
 
-class RoleWait(msgspec.Struct, frozen=True):
+class RoleWait(msgspec.Struct, frozen=True, omit_defaults=True):
     """A role has waited `waited_s` for some members; `what` is the channel or the exchange."""
 
     role: RoleId
@@ -44,6 +44,7 @@ class RoleWait(msgspec.Struct, frozen=True):
     round: int | None
     waited_s: float
     members: dict[RoleId, Condition]
+    kind: WaitKind = "members"
 
     @property
     def channels(self) -> list[str]:
@@ -92,7 +93,7 @@ class OpenWait:
         node = self.host.node
         round = self.round() if callable(self.round) else self.round
         members = {who: find_condition(node, who) for who in self.missing()}
-        return RoleWait(self.host.id, self.what, round, node.time_s - self.began_s, members)
+        return RoleWait(self.host.id, self.what, round, node.time_s - self.began_s, members, self.kind)
 
 
 class NodeWaits:
