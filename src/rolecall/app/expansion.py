@@ -212,7 +212,7 @@ class _Expansion:
         self.stencils: dict[tuple[str, ...], dict[str, _Stencil]] = {}
         """In a large application, the roles of the first node that some keys of `roles` match."""
         self._savers: dict[str, tuple[str | None, KeyPath]] = {}
-        """The first node that saves an element to each file."""
+        """For each file, the first node that saves to it, and the element there."""
 
     def app(self) -> App:
         """Return the expanded application, its source map pointing to where things were written."""

@@ -129,7 +129,7 @@ class Simulation:
         self._require_devices(faults)
         self.schedule = self._forced if self._forced is not None else faults
         self._scope = anyio.CancelScope()
-        self._strictness = loop.report_bugs(self._violated) if self._is_strict else None
+        self._stop_reporting_bugs = loop.report_bugs(self._violated) if self._is_strict else lambda: None
         self._engine = self._engine_class(
             run, add_placement(None, self._deployed.app, self._offload, self._monitor),
             transport=self._transport, faults=self.schedule, network=self._network, log=self._log, hold=self._hold,
@@ -142,17 +142,13 @@ class Simulation:
             try:
                 await self._task
             finally:
-                self._end_strictness()
+                self._stop_reporting_bugs()
         self._ready_s = self.time_s
         self._checks = Checks(loop, self._violated)
         self.world.on_event.append(self._checks.look)
         loop.scheduler.on_advance.append(self._checks.look)
         self._scope.__enter__()
         return self
-
-    def _end_strictness(self) -> None:
-        if self._strictness is not None:
-            self._strictness()
 
     def _require_devices(self, schedule: Schedule) -> None:
         """Refuse faults without any effect."""
@@ -213,7 +209,7 @@ class Simulation:
         if error is not None:
             self._task.cancel()
         await asyncio.wait([self._task])
-        self._end_strictness()
+        self._stop_reporting_bugs()
         if (record := RECORD.get()) is not None:
             record.digests.append(self.digest)
             record.schedules.append(self.schedule)

@@ -70,7 +70,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def _is_plain(test: Callable[..., Any]) -> bool:
-    """Return whether a test is no coroutine; in a class, pytest may give the function that has replaced one."""
+    """Return whether a test is neither a coroutine function nor the function that has replaced one."""
     return not inspect.iscoroutinefunction(inspect.unwrap(test))
 
 

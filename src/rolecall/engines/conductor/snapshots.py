@@ -43,7 +43,7 @@ class SnapshotKeeper:
         self, run: RunState, members: Membership, places: RolePlaces, checkpointer: Checkpointer | None
     ) -> None:
         self._run, self._members, self._places, self._checkpointer = run, members, places, checkpointer
-        self._started = started_roles(run)
+        self._started, self._calls = started_roles(run), calls(run.app)
         resumed = None if run.checkpoints is None else run.checkpoints.resumed
         self._resumed = {} if resumed is None else resumed.roles
         self._saved: _Saved = {}
@@ -56,8 +56,6 @@ class SnapshotKeeper:
         self._covered: set[RoleId] = set()
         self._has_driven = False
         """Whether a start call has had snapshots taken; these cover the nodes that were dormant then, too."""
-        self._is_driving = False
-        """Whether such a call is still under way."""
         self._had_mains = False
         """Whether main routines were at work at its last snapshots."""
         self._asked: dict[asyncio.Task[_Saved | None], list[str]] = {}
@@ -88,7 +86,9 @@ class SnapshotKeeper:
         return role in self._run.roles and self._run.roles[role].may_be_dormant
 
     def _is_covered(self, role: RoleId) -> bool:
-        return role in self._covered or (self._is_driving and self._was_dormant(role))
+        if role in self._covered:
+            return True
+        return self._was_dormant(role) and any(call.call in self._covered_by for call in self._calls)
 
     def size_of(self, role: RoleId) -> int:
         """Return the size of the last snapshot of a role in bytes, or 0."""
@@ -142,8 +142,7 @@ class SnapshotKeeper:
         self._covered.update(own)
         if is_start_call:
             self._covered_by.setdefault(routine, set()).update(own)
-            self._has_driven = self._is_driving = True
-            self._had_mains = had_mains
+            self._has_driven, self._had_mains = True, had_mains
         else:  # without the roles that have moved away
             self._covered_by[routine] = set(own)
         self._rounds[routine] = before + rounds
@@ -184,8 +183,7 @@ class SnapshotKeeper:
                 await anyio.sleep(PERIOD_S)
                 self._covered_by = {routine: roles for routine, roles in self._covered_by.items() if goes_on(routine)}
                 self._covered = set[RoleId]().union(*self._covered_by.values())
-                started = [call for call in calls(self._run.app) if goes_on(call.call)]
-                self._is_driving = any(call.call in self._covered_by for call in started)
+                started = [call for call in self._calls if goes_on(call.call)]
                 anew = {RoleId(call.role) for call in started if not self._is_resumable(call.role, call.channel)}
                 asked = {node for nodes in self._asked.values() for node in nodes}
                 due = (
@@ -257,7 +255,7 @@ class SnapshotKeeper:
         nodes = [node, *self._driven_nodes(node)]
         driven = {each for other in nodes for each in self._places.roles.get(other, ())} - {role}
         living = driven.difference(restored, self._run.recovering)
-        if len(calls(self._run.app)) > 1 or self._places.mains or self._had_mains:
+        if len(self._calls) > 1 or self._places.mains or self._had_mains:
             self._warn_of_rollback(role, living, "other routines may use them")
         elif routine not in self._rounds:
             self._warn_of_rollback(role, living, "no snapshot was taken at a safe point of the call")
