@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -140,6 +141,13 @@ class Waiter(rc.Role):
                     await events.collect(self.group)
             case "call":
                 await producer.run()
+            case "gather":
+                await asyncio.gather(producer.run())
+            case "wait_for":
+                await asyncio.wait_for(producer.run(), 5000)
+            case "task group":
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(producer.run)
             case "result":
                 await producer.result()
             case "handle":
@@ -152,15 +160,14 @@ class Waiter(rc.Role):
 
 
 def make_waiting(how, **options):
-    producer = rc.RoleSpec(
-        Producer, {"is_called": how in ("call", "handle", "group", "stream", "background"), **options}
-    )
+    is_called = how not in ("take", "collect", "events", "result", "lost reply")
+    producer = rc.RoleSpec(Producer, {"is_called": is_called, **options})
     roles = {"a": {"r": producer}, "b": {"r": rc.RoleSpec(Waiter, {"how": how})}}
     app = make_app(roles, {"a": {"waiters": "b/r"}, "b": {"group": "a/r"}})
     return rc.with_policy(app, "fail", hung_after_s=5)
 
 
-WAYS = ["take", "collect", "events", "call", "result", "handle", "group"]
+WAYS = ["take", "collect", "events", "call", "result", "handle", "group", "gather", "wait_for", "task group"]
 
 
 @pytest.mark.parametrize("how", WAYS)
@@ -194,23 +201,114 @@ class Barrier(rc.Role):
                 await self.changed.wait()
 
 
+class Loader(rc.Role):
+    @rc.service
+    async def load(self) -> None:
+        await anyio.sleep(1000)
+
+
 class Meeting(rc.Role):
     barrier: Barrier = rc.one()
+    loaders: rc.Group[Loader] = rc.many()
 
     async def main(self) -> None:
         await self.safe_point()
         if self.id.home == "late":
             await anyio.sleep(3)
             await self.safe_point()
-            await anyio.sleep(1000)
+            await (self.loaders.at(0).load() if self.loaders else anyio.sleep(1000))
         await self.barrier.meet(0)
 
 
 def test_a_barrier_is_not_blamed_for_the_routine_that_never_reaches_it():
     roles = {"early": {"r": Meeting}, "late": {"r": Meeting}, "server": {"r": Barrier}}
-    app = make_app(roles, {"{early,late}": {"barrier": "server/r"}})
+    app = make_app(roles, {"{early,late}": {"barrier": "server/r", "loaders": []}})
     with pytest.raises(rc.errors.ApplicationFailed, match=r"^late/r\b.*it hangs"):
         simulate(rc.with_policy(app, "fail", hung_after_s=5))
+
+
+def test_a_barrier_is_not_blamed_for_the_service_that_holds_up_a_routine():
+    roles = {"early": {"r": Meeting}, "late": {"r": Meeting}, "server": {"r": Barrier}, "data": {"r": Loader}}
+    app = make_app(roles, {"{early,late}": {"barrier": "server/r", "loaders": "data/r"}})
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"^data/r\b.*it hangs"):
+        simulate(rc.with_policy(app, "fail", hung_after_s=5))
+
+
+class Reader(rc.Role):
+    loader: Loader = rc.one()
+
+    async def main(self) -> None:
+        await self.safe_point()
+        with suppress(rc.errors.RoleLost):
+            await self.loader.load()
+
+
+def test_several_hung_services_are_found_together():
+    roles = {f"{kind}{n}": {"r": cls} for kind, cls in (("reader", Reader), ("data", Loader)) for n in range(6)}
+    app = make_app(roles, {f"reader{n}": {"loader": f"data{n}/r"} for n in range(6)})
+    failures = simulate(rc.with_policy(app, "continue", hung_after_s=5)).failures
+    assert sorted(each.role for each in failures) == [f"data{n}/r" for n in range(6)]
+    assert max(each.time_s for each in failures) < 15
+
+
+class Stepper(rc.Role):
+    state = rc.State(Count)
+
+    @rc.task(concurrent=True)
+    async def step(self, hangs: bool) -> None:
+        for _ in range(30):
+            await self.safe_point()
+            await anyio.sleep(1000 if hangs else 1)
+            self.state.n += 1
+
+
+class Relay(rc.Role):
+    stepper: Stepper = rc.one()
+
+    async def setup(self) -> None:
+        self.lock = anyio.Lock()
+
+    @rc.service(concurrent=True)
+    async def forward(self, hangs: bool) -> None:
+        await (anyio.sleep(1000) if hangs else self.stepper.step(False))
+
+    @rc.service
+    async def queued(self, hangs: bool) -> None:
+        await self.stepper.step(False)
+
+    @rc.service(concurrent=True)
+    async def locked(self, hangs: bool) -> None:
+        async with self.lock:
+            await self.stepper.step(False)
+
+
+class Caller(rc.Role):
+    stepper: Stepper = rc.one()
+    relay: Relay = rc.one()
+    channel: str = rc.option("", "what it calls")
+
+    async def main(self) -> None:
+        await self.safe_point()
+        await getattr(self.stepper if self.channel == "step" else self.relay, self.channel)(self.id.home == "second")
+
+
+def make_callers(channel):
+    caller = rc.RoleSpec(Caller, {"channel": channel})
+    roles = {"first": {"r": caller}, "second": {"r": caller}, "relay": {"r": Relay}, "stepper": {"r": Stepper}}
+    related = {"{first,second}": {"relay": "relay/r", "stepper": "stepper/r"}, "relay": {"stepper": "stepper/r"}}
+    return rc.with_policy(make_app(roles, related), "fail", hung_after_s=5)
+
+
+@pytest.mark.parametrize(("channel", "culprit"), [("step", "stepper"), ("forward", "relay")])
+def test_a_healthy_call_does_not_hide_a_hung_call_of_the_same_channel(channel, culprit):
+    with pytest.raises(rc.errors.ApplicationFailed, match=rf"^{culprit}/r\b.*it hangs") as raised:
+        simulate(make_callers(channel))
+    assert raised.value.history.states["stepper/r"].n < 15
+
+
+@pytest.mark.parametrize("channel", ["queued", "locked"])
+def test_a_call_that_waits_its_turn_behind_a_healthy_one_does_not_hang(channel):
+    assert simulate(make_callers(channel)).states["stepper/r"].n == 60
 
 
 def test_a_routine_hangs_if_it_waits_for_a_message_that_no_other_can_send():

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from math import inf
 from typing import Final
 
 import anyio
-import msgspec
 
-from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT, Metric, Record
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState
+from rolecall.engines.conductor.wait_graph import WaitGraph, find_role
 from rolecall.engines.node.activity import NodeActivity
 from rolecall.engines.node.agent import Agent
-from rolecall.runtime.hosting.waits import RoleWait, WaitKind
 
 LEAST_S: Final = 60.0
 FACTOR: Final = 10
@@ -69,40 +67,31 @@ class HangDetector:
             if not (times := {name: seconds for name, seconds in times.items() if seconds >= limit_s}):
                 continue
             found, _ = await self._members.call(Agent.activity, limit_s, deadline_s=limit_s / LOOKS)
-            tasks = {name: kind for each in found.values() for name, kind in each.tasks.items()}
-            cleared_s |= dict.fromkeys(self._list_patient(times, seen_s, tasks, found.values()), now_s)
+            graph = WaitGraph(found.values(), limit_s)
+            cleared_s |= dict.fromkeys(self._list_patient(times, seen_s, graph), now_s)
             times = {name: min(seconds, now_s - cleared_s.get(name, -inf)) for name, seconds in times.items()}
             # A callee may in turn wait for a routine, as a barrier does. That one gets the time to become overdue.
-            callers = [name for name in times if tasks.get(name) == "call"] if idle.keys() - tasks.keys() else []
-            ranks = times | {name: times[name] - limit_s for name in callers}
-            # One at a time: the others may only be waiting for it.
+            has_others = any(name not in times or name not in graph.waiting for name in idle)
+            callers = [name for name in times if graph.waiting.get(name) == "call"]
+            ranks = times | {name: times[name] - limit_s for name in callers if has_others}
+            # One at a time: the others may only be waiting for it. Calls that are at work wait for nobody.
             if ranks[name := max(ranks, key=ranks.__getitem__)] >= limit_s:
                 seen_s.pop(name, None)
-                cleared_s |= dict.fromkeys(() if name in callers else callers, now_s)
-                if self._blame(name, times[name], found.values(), " (recovery.hung_after_s)", is_last=False):
+                cleared_s |= dict.fromkeys(callers if has_others and name not in callers else (), now_s)
+                overdue = {each: times[each] for each in callers if name in callers and times[each] >= limit_s}
+                if self._blame({name: times[name]} | overdue, graph, " (recovery.hung_after_s)", is_last=False):
                     await anyio.sleep(limit_s)  # for the routine to finish its round without them
 
-    def _list_patient(
-        self,
-        overdue: Iterable[str],
-        without_rounds: Collection[str],
-        tasks: Mapping[str, WaitKind],
-        found: Collection[NodeActivity],
-    ) -> list[str]:
+    def _list_patient(self, overdue: Collection[str], without_rounds: Collection[str], graph: WaitGraph) -> list[str]:
         """Return the routines that await tasks which pass safe points, or that only listen while others work."""
-        stalled, served = _split_waits(found)
-        calling = served.union(wait.role for wait in stalled)
-        listening = {
-            name for name, kind in tasks.items() if kind == "message" or name.rpartition(".")[0] not in calling
-        }
-        working = {*self._running(), *(name for each in found for name in each.advancing)} - listening
+        listening = {name for name, kind in graph.waiting.items() if kind == "message" or name not in graph.calling}
+        working = {*self._running(), *graph.advancing} - listening
         listeners = [name for name in overdue if working and name in listening and name in without_rounds]
         for name in listeners:
             self._run.warn_once(
                 name, "it only waits for other roles, and is not taken for hung while other routines work"
             )
-        callers = [name for name in overdue if name in tasks and name not in listening]
-        return listeners + [name for name in callers if name.rpartition(".")[0] in served]
+        return listeners + [name for name in overdue if name in graph.served and name not in listening]
 
     async def _watch_for_standstill(self, least_s: float) -> None:
         """End one routine at a time once no role of the run has been at work for `least_s`."""
@@ -136,22 +125,27 @@ class HangDetector:
         is_last = self._run.any_returned.is_set() and all(each.endswith(".main") for each in self._running())
         others = "the others have finished" if is_last else "no role is at work"
         hint = "If it is only slow, set recovery.hung_after_s"
-        self._blame(name, max(quiet_s, idle[name] or 0.0), found, f", and {others}. {hint}", is_last=is_last)
+        stalled = {name: max(quiet_s, idle[name] or 0.0)}
+        self._blame(stalled, WaitGraph(found, 0.0), f", and {others}. {hint}", is_last=is_last)
 
-    def _blame(self, name: str, idle_s: float, found: Collection[NodeActivity], more: str, *, is_last: bool) -> bool:
-        """End the roles that an idle routine is waiting for, or else its own; return whether it was others."""
-        if name not in (running := self._running()):
+    def _blame(self, idle: Mapping[str, float], graph: WaitGraph, more: str, *, is_last: bool) -> bool:
+        """End the roles at work that idle routines wait for; return whether it was others than the first routine.
+
+        If none is at work, those that the first routine waits for end, or else its own role.
+        """
+        if (first := next(iter(idle))) not in (running := self._running()):
             return False
-        routines = {RoleId(each.rpartition(".")[0]): each for each in running}
-        at_work = dict.fromkeys(routines, True) | {role: does for each in found for role, does in each.handling.items()}
-        waits = [wait for wait in _split_waits(found)[0] if wait.waited_s >= idle_s / 2]
-        culprits = [role for role in _follow_waits(RoleId(name.rpartition(".")[0]), waits) if role in at_work]
-        culprits = [role for role in culprits if at_work[role]] or culprits  # not all waits are recorded
-        for role in culprits:
-            why = f"its node answers, but {name} has been idle for {idle_s:.0f} s, waiting for it{more}"
+        routines = {find_role(each): each for each in running}
+        at_work = dict.fromkeys(routines, True) | graph.handling
+        awaited = {name: graph.follow(find_role(name), idle_s / 2) for name, idle_s in idle.items()}
+        # Not all waits are recorded, so a role that is not at work may be waiting too.
+        culprits = {role: name for name in reversed(awaited) for role in awaited[name] if at_work.get(role)}
+        culprits = culprits or {role: first for role in awaited[first] if role in at_work}
+        for role, name in sorted(culprits.items()):
+            why = f"its node answers, but {name} has been idle for {idle[name]:.0f} s, waiting for it{more}"
             self._on_hung(routines.get(role, f"{role}.a call"), why, is_last and role in routines)
         if not culprits:
-            self._on_hung(name, _describe(idle_s) + more, is_last)
+            self._on_hung(first, _describe(idle[first]) + more, is_last)
         return bool(culprits)
 
     async def _look(self, deadline_s: float) -> tuple[dict[str, float | None], float]:
@@ -160,45 +154,6 @@ class HangDetector:
         running = [(name, answers[node].get(name)) for name, node in self._running().items() if node in answers]
         longest_s = max((times.longest_s for answer in answers.values() for times in answer.values()), default=0.0)
         return {name: None if times is None else times.idle_s for name, times in running}, longest_s
-
-
-def _split_waits(found: Collection[NodeActivity]) -> tuple[list[RoleWait], set[RoleId]]:
-    """Return the waits that are stalled, and the roles that have only other waits.
-
-    A member holds up no wait if its task passes safe points, or if it is one of those roles itself. A single call to a
-    role of which another routine passes safe points is left out, since it may be waiting for that routine's result.
-    """
-    advancing = {name for each in found for name in each.advancing}
-    busy = {name.rpartition(".")[0] for name in advancing}
-    waits = [
-        wait
-        for each in found
-        for wait in each.waits
-        if wait.kind != "call" or all(who not in busy or f"{who}.{wait.what}" in advancing for who in wait.members)
-    ]
-    served: set[RoleId] = set()
-    while True:
-        stalled = []
-        for wait in waits:
-            working = {who for who in wait.members for name in wait.channels if f"{who}.{name}" in advancing}
-            if members := {who: how for who, how in wait.members.items() if who not in working and who not in served}:
-                stalled.append(msgspec.structs.replace(wait, members=members))
-        before, served = served, {wait.role for wait in waits} - {wait.role for wait in stalled}
-        if served == before:
-            return stalled, served
-
-
-def _follow_waits(first: RoleId, waits: Collection[RoleWait]) -> list[RoleId]:
-    """Return the roles on living nodes that a role waits for, directly or through others, and that wait for none."""
-    awaited: dict[RoleId, list[RoleId]] = {}
-    for wait in waits:
-        awaited.setdefault(wait.role, []).extend(who for who, condition in wait.members.items() if condition == "alive")
-    reached, todo = {first}, [first]
-    while todo:
-        new = set(awaited.get(todo.pop(), ())) - reached
-        reached |= new
-        todo += new
-    return sorted(reached - awaited.keys() - {first})
 
 
 def _describe(idle_s: float) -> str:

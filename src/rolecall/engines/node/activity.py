@@ -9,9 +9,10 @@ from rolecall.core.ids import RoleId
 from rolecall.core.records import Status
 from rolecall.engines.node.restarting import RoutineProgress
 from rolecall.engines.node.saving import list_roles
-from rolecall.runtime.hosting.activity import ActivityProbe, is_occupied
+from rolecall.runtime.hosting.activity import ActivityProbe, is_main_passive, is_occupied, is_passive
 from rolecall.runtime.hosting.node import Node
-from rolecall.runtime.hosting.waits import RoleWait, WaitKind
+from rolecall.runtime.hosting.role_host import RoleInstance
+from rolecall.runtime.hosting.waits import RoleWait, WaitKind, name_work
 
 _HELD = (Status.STARTING, Status.PAUSING, Status.PAUSED)
 
@@ -25,8 +26,9 @@ class NodeActivity(msgspec.Struct, frozen=True):
         held: the roles that wait for a checkpoint.
         waits: whom roles wait for.
         handling: the roles that are handling a call, and whether each is occupied with more than waiting for messages.
-        advancing: the routines and tasks that have lately passed a safe point.
-        tasks: what each waiting task waits for, by name, if the application sets `hung_after_s`.
+        idle_s: the time since the last safe point of each routine and call that has passed one.
+        calls: the calls that each role is handling, and whether each only waits for other tasks.
+        waiting: what each routine and call waits for. The last three are only given under `hung_after_s`.
     """
 
     is_busy: bool
@@ -34,8 +36,9 @@ class NodeActivity(msgspec.Struct, frozen=True):
     held: list[RoleId]
     waits: list[RoleWait]
     handling: dict[RoleId, bool]
-    advancing: list[str] = []
-    tasks: dict[str, WaitKind] = {}
+    idle_s: dict[str, float] = {}
+    calls: dict[RoleId, dict[str, bool]] = {}
+    waiting: dict[str, WaitKind] = {}
 
 
 def read_activity(
@@ -50,5 +53,18 @@ def read_activity(
         is_busy = network.transfer_s(peers) > anyio.current_time() - least_s
     held = [RoleId(routine.rpartition(".")[0]) for routine in (() if node.gate is None else node.gate.waiting)]
     handling = {instance.id: is_occupied(instance) for instance in roles if instance.running}
-    steps, advancing = node.computations + progress.rounds, progress.list_advancing(least_s)
-    return NodeActivity(is_busy, steps, held, node.waits.current(), handling, advancing, node.waits.list_tasks())
+    activity = NodeActivity(is_busy, node.computations + progress.rounds, held, node.waits.current(), handling)
+    if not node.watches_waits:
+        return activity
+    calls = {instance.id: _list_calls(instance) for instance in roles if instance.running}
+    passive = {call for each in calls.values() for call, waits in each.items() if waits}
+    passive |= {f"{each.id}.main" for each in roles if each.has_main and is_main_passive(each)}
+    waiting = node.waits.list_waiting(passive)
+    return msgspec.structs.replace(activity, idle_s=progress.measure_idle(), calls=calls, waiting=waiting)
+
+
+def _list_calls(instance: RoleInstance) -> dict[str, bool]:
+    workers = [worker for mailbox in instance.mailboxes.values() for worker in mailbox.workers]
+    return {
+        name_work(instance.id, each.current): is_passive(each.task) for each in workers if each.current and each.task
+    }

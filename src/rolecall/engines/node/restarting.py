@@ -11,11 +11,13 @@ import msgspec
 
 from rolecall.app.spec import App
 from rolecall.app.structure import calls
+from rolecall.core.context import CURRENT
 from rolecall.core.errors import RoleLost
 from rolecall.core.records import Status
 from rolecall.engines.node.reports import DeployRequest
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance, RoleSnapshot
+from rolecall.runtime.hosting.waits import name_work
 
 CANCEL_S: Final = 1.0
 """How long the threads of a role that is ended may take to notice, before nobody waits for them any more."""
@@ -62,7 +64,7 @@ class RoutineProgress:
         self._progress: dict[str, _Progress] = {}
         """By routine, such as `server/coordinator.run`."""
         self._passed_s: dict[str, float] = {}
-        """When each routine, and each task that a role has called, passed its last safe point."""
+        """When each routine, and each caller's call of a task, passed its last safe point."""
         self._given_up: list[RoleInstance] = []
         """Roles whose end the conductor has judged already, with main routines that have yet to end."""
         self._snapshot_every: int | None = None
@@ -86,12 +88,12 @@ class RoutineProgress:
         self._passed_s.clear()
         self._node.on_safe_point, self._node.watches_waits = None, False
 
-    def list_advancing(self, within_s: float) -> list[str]:
-        """Return the routines and tasks that have passed a safe point in the last `within_s` seconds."""
-        return [name for name, passed_s in self._passed_s.items() if anyio.current_time() - passed_s < within_s]
+    def measure_idle(self) -> dict[str, float]:
+        """Return the seconds since the last safe point of each routine and call that has passed one."""
+        return {work: anyio.current_time() - passed_s for work, passed_s in self._passed_s.items()}
 
     async def _reach_safe_point(self, instance: Any, routine: str) -> None:
-        self._passed_s[routine] = anyio.current_time()
+        self._passed_s[name_work(instance.id, CURRENT.get())] = anyio.current_time()
         progress = self._progress.get(routine)
         if progress is None or progress.instance is not instance:
             if routine != f"{instance.id}.main" and routine not in self._start_calls:

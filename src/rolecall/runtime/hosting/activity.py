@@ -24,6 +24,7 @@ ENDLESS_S: Final = 7 * 86_400.0
 _LIBRARIES: Final = ("asyncio.", "anyio.", "contextlib", "rolecall.core.", "rolecall.runtime.", "rolecall.sim.")
 _PASSIVE: Final = ("asyncio.locks", "asyncio.queues", "rolecall.")
 """The modules whose waits end only when another task acts."""
+_WAITS_FOR_TASKS: Final = ("__aexit__", "_aexit", "_wait", "wait_for", "wait", "acquire", "get", "put")
 _IN_THREAD: Final = "run_sync_in_worker_thread"
 _DURATIONS: Final = {("asyncio.tasks", "sleep"): "delay", ("rolecall.sim.models.devices", "_work"): "took_s"}
 """The functions that wait for a known time, and the variable that holds it."""
@@ -90,6 +91,23 @@ def is_occupied(instance: Any) -> bool:
                 if not module.startswith((*_LIBRARIES, "rolecall.")):
                     return True
     return False
+
+
+def is_main_passive(instance: Any) -> bool:
+    """Return whether the main routine of a role waits only for other tasks."""
+    with suppress(AttributeError):
+        tasks = (task for scope in instance.scopes for task, _ in list_tasks(scope, inf))
+        return any(task.get_name() == f"{instance.id}.main" and is_passive(task) for task in tasks)
+    return False
+
+
+def is_passive(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task waits only for other tasks: to end, or to release a lock, set an event or fill a queue."""
+    waiter, frames = get_awaited_future(task), list(_list_frames(task))
+    if isinstance(waiter, asyncio.Task) or get_gathered(waiter):
+        return True
+    module = str(frames[-1].f_globals.get("__name__")) if frames else ""
+    return module.startswith(("asyncio.", "anyio.")) and frames[-1].f_code.co_name in _WAITS_FOR_TASKS
 
 
 def _list_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:

@@ -218,7 +218,7 @@ class Gathering(Generic[T]):
     def _record_wait(self) -> AbstractContextManager[None]:
         if self._host.id.name in (NATIVE, "conductor"):  # the engine reports on its own calls
             return nullcontext()
-        return OpenWait(self._host, self.channel, self._find_round, self._pending.values, self._end)
+        return OpenWait(self._host, self.channel, self._find_round, self._pending.values, self._end, self._names)
 
     def _find_round(self) -> int | None:
         """Return the round of the calls, if their channel has an argument `round`, or a `job` with one."""

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from rolecall.core.context import context_of
+from rolecall.core.context import CURRENT, Handling, context_of
 from rolecall.core.ids import RoleId
 from rolecall.wire.link.timers import daemon
 
@@ -37,7 +37,10 @@ _EXPLAINED: Final[dict[Condition, str]] = {
 
 
 class RoleWait(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A role has waited `waited_s` for some members; `what` is the channel or the exchange."""
+    """A role has waited `waited_s` for some members; `what` is the channel or the exchange.
+
+    If the node `watches_waits`, `work` is the routine or the call that waits, and `channels` those that it has called.
+    """
 
     role: RoleId
     what: str
@@ -45,11 +48,8 @@ class RoleWait(msgspec.Struct, frozen=True, omit_defaults=True):
     waited_s: float
     members: dict[RoleId, Condition]
     kind: WaitKind = "members"
-
-    @property
-    def channels(self) -> list[str]:
-        """The names of the channels that were called; a group call is described as `trainers.train/test`."""
-        return self.what.rpartition(".")[2].split("/")
+    work: str = ""
+    channels: tuple[str, ...] = ()
 
     def describe(self, *, is_overdue: bool = False) -> str:
         """Return a sentence for the log and for `status`; it names five members at most."""
@@ -62,11 +62,13 @@ class RoleWait(msgspec.Struct, frozen=True, omit_defaults=True):
 class OpenWait:
     """A context manager that records one wait of a role; the callables are used only when somebody asks."""
 
-    __slots__ = ("began_s", "ends_s", "host", "kind", "missing", "round", "task", "warned_s", "what")
+    __slots__ = (
+        "began_s", "channels", "ends_s", "host", "kind", "missing", "round", "task", "warned_s", "what", "work",
+    )  # fmt: skip
 
     def __init__(
         self, host: Any, what: str, round: int | Callable[[], int | None] | None,
-        missing: Callable[[], Iterable[RoleId]], ends_s: float = inf,
+        missing: Callable[[], Iterable[RoleId]], ends_s: float = inf, channels: Sequence[str] = (),
     ) -> None:  # fmt: skip
         self.host = host
         self.what = what
@@ -74,15 +76,16 @@ class OpenWait:
         self.missing = missing
         self.ends_s = ends_s
         self.kind: WaitKind = "members"
-        self.task = ""
-        """The name of the task that waits, if the node `watches_waits`."""
+        self.channels = channels
+        self.work = ""
+        self.task: asyncio.Task[Any] | None = None
         self.began_s = 0.0
         self.warned_s = 0.0
 
     def __enter__(self) -> None:
         self.began_s = self.host.node.time_s
-        if self.host.node.watches_waits and (task := asyncio.current_task()) is not None:
-            self.task = task.get_name()
+        if self.host.node.watches_waits:
+            self.work, self.task = name_work(self.host.id, CURRENT.get()), asyncio.current_task()
         self.host.node.waits.begin(self)
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
@@ -93,7 +96,8 @@ class OpenWait:
         node = self.host.node
         round = self.round() if callable(self.round) else self.round
         members = {who: find_condition(node, who) for who in self.missing()}
-        return RoleWait(self.host.id, self.what, round, node.time_s - self.began_s, members, self.kind)
+        waited_s, channels = node.time_s - self.began_s, tuple(self.channels) if self.work else ()
+        return RoleWait(self.host.id, self.what, round, waited_s, members, self.kind, self.work, channels)
 
 
 class NodeWaits:
@@ -118,13 +122,23 @@ class NodeWaits:
 
     def open_single(self, host: Any, what: str, callee: RoleId | None) -> OpenWait:
         """Return a wait for one call, or without a `callee`, for a message or an event."""
-        wait = OpenWait(host, what, None, lambda: () if callee is None else (callee,))
+        wait = OpenWait(host, what, None, lambda: () if callee is None else (callee,), channels=(what,))
         wait.kind = "message" if callee is None else "call"
         return wait
 
-    def list_tasks(self) -> dict[str, WaitKind]:
-        """Return what each task waits for, by its name; of nested waits, the outermost counts."""
-        return {wait.task: wait.kind for wait in reversed(self._open) if wait.task}
+    def list_waiting(self, passive: Container[str]) -> dict[str, WaitKind]:
+        """Return what each routine and call waits for; of nested waits, the outermost counts.
+
+        Its own task is named after it. The waits of the tasks that it has started count only if its own is `passive`.
+        """
+        own: dict[str, WaitKind] = {}
+        started: dict[str, WaitKind] = {}
+        for wait in reversed(self._open):
+            if wait.task is not None and wait.task.get_name() == wait.work.partition(" ")[0]:
+                own[wait.work] = wait.kind
+            elif wait.work in passive and started.get(wait.work, "message") == "message":
+                started[wait.work] = wait.kind
+        return started | own
 
     def has_deadline_after(self, time_s: float) -> bool:
         """Return whether a wait has a deadline that is later than a time of the event loop."""
@@ -161,6 +175,16 @@ class NodeWaits:
             if waited_s >= max(patience_s, UNUSUAL * wait.warned_s) and (report := wait.report()).members:
                 wait.warned_s = waited_s
                 wait.host.node.log("warning", wait.host.id, report.describe(is_overdue=True))
+
+
+def name_call(label: str, caller: RoleId) -> str:
+    """Return the name of a role's calls to a channel; a start call, which the node makes, has that of the channel."""
+    return label if caller.name == "node" else f"{label} {caller}"
+
+
+def name_work(role: RoleId, handling: Handling | None) -> str:
+    """Return the name of the call that a role is handling, or else of its main routine."""
+    return f"{role}.main" if handling is None else name_call(handling.label, handling.caller)
 
 
 def find_condition(node: Any, role: RoleId) -> Condition:

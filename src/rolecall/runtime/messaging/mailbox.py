@@ -308,11 +308,12 @@ def _awaits(parent: Handling, call: Invocation) -> bool:
 class MailboxWorker:
     """A resident task that handles the messages of a channel one after another."""
 
-    __slots__ = ("_alarm", "_leaves", "_scope", "current", "mailbox")
+    __slots__ = ("_alarm", "_leaves", "_scope", "current", "mailbox", "task")
 
     def __init__(self, mailbox: Mailbox) -> None:
         self.mailbox = mailbox
         self.current: Invocation | None = None
+        self.task: asyncio.Task[Any] | None = None
         self._alarm: asyncio.Future[None] | None = None
         self._leaves = False
         self._scope = anyio.CancelScope()
@@ -336,10 +337,12 @@ class MailboxWorker:
 
     async def run(self) -> None:
         """Serve until the role ends."""
+        self.task = asyncio.current_task()
         try:
             while await self._serve():
                 pass
         finally:
+            self.task = None
             self.mailbox.workers.remove(self)
             if self in self.mailbox.idle:
                 self.mailbox.idle.remove(self)
