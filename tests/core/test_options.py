@@ -123,3 +123,18 @@ def test_a_dataclass_keeps_its_own_constructor():
 
     assert names(Data) == ["lr", "noise"]
     assert (Data(noise=2).noise, Data().lr, Data().constructed) == (2, 0.3, 1)
+
+
+@pytest.mark.parametrize("annotations", [{}, {"size": int}])
+def test_a_role_without_options_finishes_its_construction_too(annotations):
+    def finish(self):
+        self.size += 9
+
+    async def main(self):
+        self.log(size=self.size)
+
+    body = {"size": 1, "__annotations__": annotations, "__post_init__": finish, "main": main}
+    app = rc.App(
+        name="test", nodes={"a": rc.NodeSpec()}, roles={"a": {"r": rc.RoleSpec(type("Sized", (rc.Role,), body))}}
+    )
+    assert rc.run_sync(app).last("size") == 10

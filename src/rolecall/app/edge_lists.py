@@ -8,8 +8,10 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.notices import warn_once
 
 _SEPARATOR: Final = re.compile(r"""<?-{1,2}>|\s-{1,2}(?=\s)|[\s,;:|"'()\[\]]""")
+_ARROW: Final = re.compile(r"(?<![<-])-{1,2}>")
 _NUMBER: Final = re.compile(r"\d{1,9}(\.0*)?|\d\.\d{1,30}e\+0\d", re.ASCII)  # the last as numpy.savetxt writes them
 _HEADING: Final = re.compile(
     r"(source|src|from|start|target|tgt|dst|dest|destination|to|end|neighbou?r|u|v|i|j)([ _-]?(id|node))?"
@@ -65,7 +67,7 @@ def parse_edges(lines: Iterable[tuple[str, str]], members: Sequence[str]) -> lis
     member. Raises `ConfigError` for every other line that is not an edge between two members.
     """
     names = MemberNames(members)
-    rows = [_Row(where, cells) for where, line in lines if (cells := _split(line))]
+    rows = _read_rows(lines)
     rows = rows[_count_heading_rows(rows, names) :]
     if rows and _is_count(rows[0], len(rows) - 1, names):
         rows = rows[1:]
@@ -77,7 +79,20 @@ def parse_edges(lines: Iterable[tuple[str, str]], members: Sequence[str]) -> lis
 def parse_pairs(lines: Iterable[tuple[str, str]], members: Sequence[str]) -> list[tuple[str, str]]:
     """Return the edges as `parse_edges` does, for lines that have nothing else before them."""
     names = MemberNames(members)
-    return [_parse_edge(_Row(where, cells), names) for where, line in lines if (cells := _split(line))]
+    return [_parse_edge(row, names) for row in _read_rows(lines)]
+
+
+def warn_of_directions(edges: Iterable[tuple[object, object]]) -> None:
+    """Warn if some of the edges, which state a direction, have no edge back."""
+    found = {(str(one), str(other)) for one, other in edges}
+    if any((other, one) not in found for one, other in found):
+        warn_once("The directions of the topology's edges are not used: each edge connects both ways.")
+
+
+def _read_rows(lines: Iterable[tuple[str, str]]) -> list[_Row]:
+    split = [(where, line, cells) for where, line in lines if (cells := _split(line))]
+    warn_of_directions((cells[0], cells[-1]) for _, line, cells in split if _ARROW.search(line.partition("#")[0]))
+    return [_Row(where, cells) for where, _, cells in split]
 
 
 def _split(line: str) -> list[str]:

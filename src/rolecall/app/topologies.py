@@ -39,7 +39,7 @@ from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rolecall.app.edge_lists import MemberNames, parse_edges, parse_pairs
+from rolecall.app.edge_lists import MemberNames, parse_edges, parse_pairs, warn_of_directions
 from rolecall.core.call_text import split_call
 from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import ConfigError, nearest
@@ -115,8 +115,6 @@ def list_pairs(graph: Any) -> list[tuple[Any, Any]]:
     is_networkx = isinstance(graph, getattr(sys.modules.get("networkx"), "Graph", ()))
     if is_networkx:
         weights = [weight for _, _, weight in graph.edges(data="weight")]
-        if not all(graph.has_edge(other, one) for one, other in graph.edges()):
-            warn_once("The directions of the topology's edges are not used: each edge connects both ways.")
     try:
         if isinstance(graph, Mapping):
             found = [(one, other, _read_weight(row, other)) for one, row in graph.items() for other in row]
@@ -126,8 +124,11 @@ def list_pairs(graph: Any) -> list[tuple[Any, Any]]:
     except (TypeError, ValueError):
         hint = "Give a name such as 'ring', a path, a networkx graph, or pairs of names or zero-based numbers"
         raise ConfigError("topology", f"this {type(graph).__name__} is not a list of edges", hint=hint) from None
+    if graph.is_directed() if is_networkx else isinstance(graph, Mapping):
+        warn_of_directions(pairs)
     if any(isinstance(weight, Real) and weight != 1 for weight in weights):
-        warn_once("The weights of the topology's edges are not used: the architecture has its own rule for weights.")
+        cure = "A packaged architecture has its own rule for weights; give them to your own roles as an option"
+        warn_once(f"The weights of the topology's edges are not used. {cure}.")
     return pairs
 
 

@@ -19,6 +19,7 @@ from rolecall.core.annotations import type_name
 from rolecall.core.declarations import Declarations, declarations
 from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import select
+from rolecall.core.notices import warn_once
 from rolecall.core.relationships import RelationshipDeclaration
 from rolecall.core.role import Extension, Role
 from rolecall.runtime.messaging.directory import NATIVE
@@ -137,8 +138,11 @@ class _Relations:
     def undeclared(self) -> Iterator[Problem]:
         """Yield the relationships that are configured and that no role of theirs declares."""
         holders = self.relationships.holders(self.roles, with_native=True)
+        aliased = {
+            each.alias for own in self.app.relationships.values() for each in own.values() if isinstance(each, Alias)
+        }
         for key, targets in self.app.relationships.items():
-            known = {target.alias for target in targets.values() if isinstance(target, Alias)}
+            known = set(aliased)
             for declared in map(self.find_declarations, holders[key]):
                 known.update(relationship.name for relationship in declared.relationships.values())
                 known.update(channel.options.allow for channel in declared.channels.values() if channel.options.allow)
@@ -146,6 +150,18 @@ class _Relations:
                 if name not in known:
                     hint = nearest(name, known) + few("relationships", sorted(known))
                     yield Problem(("relationships", key, name), f"no role of {key} has a relationship {name!r}", hint)
+                elif isinstance(target := targets[name], Topology) and "/" not in key:
+                    self._warn_of_outsiders(key, name, target, holders[key])
+
+    def _warn_of_outsiders(self, key: str, name: str, target: Topology, holders: list[str]) -> None:
+        """Name a role that takes a topology from its node and declares it, but is not in the graph."""
+        members = set(self.select(target.of))
+        for role in (role for role in holders if role not in members and not role.endswith("/node")):
+            declares = any(each.name == name for each in self.find_declarations(role).relationships.values())
+            if declares and self.relationships.of(role)[name][0] == key:
+                cure = f"Give it a relationship of its own, or write `{name}: []` for it"
+                warn_once(f"{role} is not among {target.of}, so its relationship {name!r} is empty. {cure}.")
+                return
 
     def calls(self) -> Iterator[Problem]:
         """Yield the problems of the start calls."""

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
+from numbers import Real
 from types import UnionType
 from typing import (
     Any,
     ClassVar,
     Concatenate,
+    Final,
     Generic,
     Literal,
     ParamSpec,
@@ -28,7 +30,8 @@ import msgspec
 
 from rolecall.core.annotations import type_name
 from rolecall.core.endpoints import Endpoint, InboxEnd, StreamEndpoint, TaskEndpoint, TaskHandle
-from rolecall.core.errors import DeclarationError
+from rolecall.core.errors import DeclarationError, nearest
+from rolecall.core.notices import warn_once
 from rolecall.core.signatures import Signature
 
 P = ParamSpec("P")
@@ -64,23 +67,50 @@ class ChannelOptions(msgspec.Struct, frozen=True, kw_only=True):
     resumable: bool = False
     progress: Any = None
     compress: bool = False
+    given: frozenset[str] = frozenset()
+    """The options that the declaration names; the others have their defaults."""
 
     @classmethod
-    def of(cls, concurrent: bool | int = False, **options: Any) -> ChannelOptions:
+    def of(cls, **options: Any) -> ChannelOptions:
         """Return checked options; `concurrent=True` means as many handlers as come (at most 10,000)."""
-        number = {True: MAX_CONCURRENT, False: 1}[concurrent] if isinstance(concurrent, bool) else concurrent
-        made = cls(concurrent=number, **options)
+        if unknown := next((name for name in options if name not in _OPTIONS), None):
+            hint = _INSTEAD.get(unknown) or f"{nearest(unknown, _OPTIONS)} The options are {', '.join(_OPTIONS)}"
+            raise ValueError(f"a channel has no option {unknown!r}. {hint.strip()}")
+        if isinstance(concurrent := options.get("concurrent"), bool):
+            options["concurrent"] = MAX_CONCURRENT if concurrent else 1
+        made = cls(**options, given=frozenset(options))
         made.check()
         return made
 
+    def list_dropped(self, inherited: ChannelOptions) -> list[str]:
+        """Return the inherited options that these neither repeat nor name, as they would be written."""
+        dropped = (name for name in _OPTIONS if name not in self.given)
+        values = {name: getattr(inherited, name) for name in dropped if getattr(inherited, name) != getattr(self, name)}
+        values |= {"concurrent": True} if values.get("concurrent") == MAX_CONCURRENT else {}
+        return [f"{name}={type_name(each) if name == 'progress' else repr(each)}" for name, each in values.items()]
+
     def check(self) -> None:
         """Raise `ValueError` for limits that make no sense."""
+        for name in ("concurrent", "mailbox", "mailbox_bytes"):
+            if not isinstance(getattr(self, name), Real):
+                raise ValueError(f"{name}={getattr(self, name)!r}: give a number")
+        for name in ("idempotent", "resumable", "compress"):
+            if isinstance(getattr(self, name), str):
+                raise ValueError(f"{name}={getattr(self, name)!r}: give True or False")
         if not 1 <= self.concurrent <= MAX_CONCURRENT:
             raise ValueError(f"concurrent={self.concurrent}: give True, False or a number from 1 to {MAX_CONCURRENT}")
         if self.mailbox < 1 or self.mailbox_bytes < 1:
             raise ValueError("mailbox and mailbox_bytes must be at least 1")
         if self.overflow not in ("wait", "fail", "drop_oldest", "latest"):
             raise ValueError(f"overflow={self.overflow!r}: give 'wait', 'fail', 'drop_oldest' or 'latest'")
+
+
+_OPTIONS: Final = tuple(name for name in ChannelOptions.__struct_fields__ if name != "given")
+_INSTEAD: Final = {
+    "capacity": "Use mailbox=",
+    "retries": "Use idempotent=True",
+    "timeout": "Limit the time of a call with rc.deadline(seconds)",
+}
 
 
 class Bound(Generic[O_contra, T_co]):
@@ -310,21 +340,32 @@ def stream(
     **options: Unpack[StreamOptions],
 ) -> Callable[[Callable[Concatenate[Any, P], AsyncIterator[T]]], Stream[P, T]]: ...
 def stream(handler: Any = None, /, **options: Any) -> Any:
-    """Declare a stream: an async generator whose items the caller iterates. Options as for `service`."""
+    """Declare a stream: an async generator whose items the caller iterates.
+
+    It takes the options of `service` except `idempotent`. An open stream counts towards `concurrent` until its reader
+    leaves, so give `concurrent=True` if several roles read at once.
+    """
     return _decorator(Stream, handler, options)
 
 
 def _decorator(kind: type[Channel[Any, Any]], handler: Any, options: dict[str, Any]) -> Any:
-    if handler is not None:
-        return kind(handler, ChannelOptions())
-
     def declare(function: Callable[..., Any]) -> Channel[Any, Any]:
         try:
-            return kind(function, ChannelOptions.of(**options))
+            made = ChannelOptions.of(**options)
         except ValueError as error:
             raise DeclarationError(function.__qualname__, str(error)) from None
+        ignored = {
+            "idempotent= has no effect on a stream, which is never repeated": kind is Stream and made.idempotent,
+            "progress= has no effect, since only a task reports progress": kind is not Task and made.progress,
+            "mailbox= has no effect with overflow='latest', where one message waits": (
+                made.overflow == "latest" and "mailbox" in options and made.mailbox > 1
+            ),
+        }
+        for text in (text for text, applies in ignored.items() if applies):
+            warn_once(f"{function.__qualname__}: {text}. Remove it.")
+        return kind(function, made)
 
-    return declare
+    return declare if handler is None else declare(handler)
 
 
 # -------------------------------------------------------------------------------------------------------------- inboxes

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, TypeVa
 import msgspec
 
 from rolecall.core.annotations import members_of, remember_scope, type_name
-from rolecall.core.channels import Channel
+from rolecall.core.channels import Channel, ChannelOptions
 from rolecall.core.errors import DeclarationError, LifecycleError, WrongType
 from rolecall.core.ids import RoleId
+from rolecall.core.notices import warn_once
 from rolecall.core.options import Configurable
 from rolecall.core.randomness import generator, seed_for
 from rolecall.core.records import Loggable, MetricValue, metric_value
@@ -58,6 +59,8 @@ def _keep_channels(cls: type) -> None:
         if isinstance(value, Channel):
             if value.name != name:  # `collect = train`: one handler, two channels
                 declare(name, value.overridden(value.handler))
+            elif isinstance(inherited, Channel):
+                _warn_of_changed_options(f"{cls.__name__}.{name}", value.options, inherited.options)
         elif isinstance(inherited, Channel) and callable(value):
             declare(name, inherited.overridden(value))
     for base in cls.__mro__[1:] if len(cls.__bases__) > 1 else ():  # a mixin does not inherit what it overrides
@@ -66,6 +69,15 @@ def _keep_channels(cls: type) -> None:
                 value = next(vars(each)[name] for each in cls.__mro__ if name in vars(each))
                 if inspect.iscoroutinefunction(value) or inspect.isasyncgenfunction(value):
                     declare(name, inherited.overridden(value))
+
+
+def _warn_of_changed_options(where: str, own: ChannelOptions, inherited: ChannelOptions) -> None:
+    if dropped := ", ".join(own.list_dropped(inherited)):
+        cure = "Repeat each option in the decorator, or give its new value there"
+        warn_once(f"{where} is decorated again, and so does not inherit {dropped}. {cure}.")
+    if inherited.idempotent and not own.idempotent and "idempotent" in own.given:
+        cure = "Annotate their relationships with the subclass"
+        warn_once(f"{where} is not idempotent, but callers that declare its base class still repeat calls. {cure}.")
 
 
 class Role(Configurable, metaclass=ABCMeta):

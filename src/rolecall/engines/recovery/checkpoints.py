@@ -591,13 +591,17 @@ def _in_short(value: Any) -> str:
 
 
 def _describe_settings(app: App) -> dict[str, str]:
-    """Return the parameters of an application as text, and a summary of each graph that it reads from a file."""
+    """Return the parameters of an application as text, and a summary of each of its graphs."""
     found = describe_parameters(app.parameters)
     targets = (target for own in app.relationships.values() for target in own.values())
     for target in {each for each in targets if isinstance(each, Topology) and each.topology.startswith("file(")}:
         graph = graph_of(app, target)
         summary = f"{sum(map(len, graph.values())) // 2} edges (checksum {zlib.crc32(repr(graph).encode()):08x})"
         found[f"the graph in {Path(target.topology[5:-1]).name}"] = summary
+    for key, own in () if "topology" in app.parameters else app.relationships.items():
+        for name, text in ((name, each.topology) for name, each in own.items() if isinstance(each, Topology)):
+            shown = text if len(text) <= 40 else f"{text[:20]}... (checksum {zlib.crc32(text.encode()):08x})"
+            found[f"the topology of {key}: {name}"] = "a file" if text.startswith("file(") else shown
     return found
 
 

@@ -187,19 +187,20 @@ class ManagementRole(Role):
         """Change the members of a relationship of one role, or of all roles of the node.
 
         `targets` are role ids and patterns; a pattern also matches roles that join later. "add" adds them to the
-        current targets. "remove" removes them exactly as they were given, so it cannot remove one role from a pattern.
+        current targets; an alias then stops following the other relationship. "remove" removes them exactly as they
+        were given, so it cannot remove one role from a pattern.
         Returns the warnings that it logs, such as of a target that matches no role.
 
         Raises:
             UnknownRole: there is no such role here.
-            RelationshipError: a target is not a role id or pattern, a target to remove is absent, or the managers of
-                the node would be replaced.
+            RelationshipError: a target is not a role id or pattern, a target to remove is absent, the roles to add to
+                or remove from have different targets, or the managers of the node would be replaced.
         """
         self._guard(role, relationship, how)
         where = role or RoleId(self._node.name)
         for target in targets:
             check_target(target, where, relationship)
-        there = self._node.patterns(self._node.local_name(role) if role is not None else None, relationship)
+        there = () if how == "replace" else self._find_targets(role, relationship)
         if how == "remove" and (absent := next((target for target in targets if target not in there), None)):
             problem = f"{absent} cannot be removed; its targets are: {', '.join(there) or 'none'}"
             raise RelationshipError(where, relationship, problem)
@@ -216,6 +217,21 @@ class ManagementRole(Role):
         self._guard(role, relationship, "replace")
         return self._set(role, relationship, Target(alias=of))
 
+    def _list_concerned(self, role: RoleId | None) -> list[RoleInstance]:
+        node = self._node
+        return (
+            [each for each in node.instances if each is not node.native] if role is None else [self._any_instance(role)]
+        )
+
+    def _find_targets(self, role: RoleId | None, relationship: str) -> tuple[str, ...]:
+        """Return the current targets of a role's relationship, or those that the roles of the node have in common."""
+        found = {each.relations.list_patterns(relationship) for each in self._list_concerned(role)} - {None}
+        if len(found) > 1:
+            problem = "the roles of the node have different targets"
+            raise RelationshipError(RoleId(self._node.name), relationship, problem, hint="Change each by its id")
+        of_node = self._node.options.relationships.get(relationship, Target()) if role is None else Target()
+        return next(iter(found), of_node.patterns) or ()
+
     def _set(self, role: RoleId | None, relationship: str, target: Target, added: Sequence[str] = ()) -> list[str]:
         select, here = self._node.directory.select, {instance.id for instance in self._node.instances}
         away = [each for each in select([f"{self._node.name}/*"]) if each not in here] if role is None else []
@@ -228,19 +244,21 @@ class ManagementRole(Role):
             f"{relationship}: {new} matches no role, unless one joins later" for new in added if not select([new])
         ]
         warnings += [f"{each} has moved away and keeps its {relationship}. Relate it by its id" for each in missed]
-        if role is not None and role != self.id:
-            warnings += self._describe_unused(self._any_instance(role), relationship)
+        if role != self.id and not away and (concerned := self._list_concerned(role)):
+            warnings += self._describe_unused(concerned, relationship)
         for text in warnings:
             self._node.log("warning", role or RoleId(self._node.name), text)
         return warnings
 
-    def _describe_unused(self, instance: RoleInstance, relationship: str) -> list[str]:
-        """Return a warning if nothing of a role refers to a relationship, as after a typing error."""
-        name = self._node.local_name(instance.id)
-        used = {each.name for each in instance.declared.relationships.values()}
-        used.update(allow for each in instance.declared.channels.values() if (allow := each.options.allow))
-        targets = (self._node.target(name, each) for each in self._node.configured(name))
-        used.update(target.alias for target in targets if target is not None and target.alias is not None)
+    def _describe_unused(self, instances: Sequence[RoleInstance], relationship: str) -> list[str]:
+        """Return a warning if nothing of some roles refers to a relationship, as after a typing error."""
+        used: set[str] = set()
+        for instance in instances:
+            name = self._node.local_name(instance.id)
+            used.update(each.name for each in instance.declared.relationships.values())
+            used.update(allow for each in instance.declared.channels.values() if (allow := each.options.allow))
+            targets = (self._node.target(name, each) for each in self._node.configured(name))
+            used.update(target.alias for target in targets if target is not None and target.alias is not None)
         if relationship in used:
             return []
         return [f"it has no relationship {relationship!r}, so this has no effect yet.{nearest(relationship, used)}"]
@@ -466,11 +484,6 @@ class Node(NodeContext):
         cast(ManagementRole, self.native.role).role_ended(instance)
 
     # ------------------------------------------------------------------------------------------ relationships
-
-    def patterns(self, role_name: str | None, relationship: str) -> tuple[str, ...]:
-        """Return the patterns of a relationship of a role, or of the node, without those of its alias."""
-        found = self.target(role_name, relationship) if role_name else self.options.relationships.get(relationship)
-        return found.patterns if found is not None else ()
 
     def relate_all(self, role_name: str, targets: Mapping[str, Target]) -> None:
         """Set the relationships of a role that will be hosted here."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 from rolecall.core.channels import ChannelOptions
@@ -253,6 +254,15 @@ class Relations:
     def is_named(self, relationship: str, role: str) -> bool:
         """Return whether a relationship, by its configured name, names a role, which need not be alive."""
         return any(matches(pattern, role) for pattern in self._patterns(relationship))
+
+    def list_patterns(self, relationship: str) -> tuple[str, ...] | None:
+        """Return whom a relationship names, also by an alias or by implication; None if the role has no such one."""
+        node = self._instance.node
+        is_required = any(each.name == relationship and not each.optional for each in self._declared.values())
+        if is_required or node.target(node.local_name(self._instance.id), relationship) is not None:
+            with suppress(RelationshipError):
+                return self._patterns(relationship)
+        return None
 
     def require(self, relationship: str) -> None:
         """Raise `RelationshipError` where a relationship, by its configured name, leads nowhere or to itself."""

@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 
 from rolecall.core.annotations import signature_of, type_name
-from rolecall.core.channels import MAILBOX_BYTES, MAILBOX_MESSAGES, Bound, ChannelOptions, Inbox
+from rolecall.core.channels import Bound, ChannelOptions, Inbox
 from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.declarations import declarations
 from rolecall.core.endpoints import EventOverflow, GroupCall, Subscription, TaskHandle
@@ -57,7 +57,7 @@ from rolecall.runtime.hosting.snapshot import RoleSnapshot as RoleSnapshot
 from rolecall.runtime.hosting.snapshot import load_snapshot as load_snapshot
 from rolecall.runtime.hosting.snapshot import save_snapshot as save_snapshot
 from rolecall.runtime.hosting.snapshot import snapshot_type as snapshot_type
-from rolecall.runtime.hosting.unsaved import mark_unsaved, warn_of_unsaved, warn_of_waiting
+from rolecall.runtime.hosting.unsaved import mark_unsaved, warn_of_open_streams, warn_of_unsaved, warn_of_waiting
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import contained
@@ -208,6 +208,8 @@ class RoleInstance(ElementOwner):
         try:
             with self._drawing(cls):
                 role = contained(cls, f"{self.id}: {cls.__name__}()")(**self.hosting.options)
+                if cls.__init__ is object.__init__:  # without options, no constructor has been generated to call it
+                    contained(role.__post_init__, f"{self.id}: {cls.__name__}()")()
         except RolecallError:
             raise
         except Exception as error:
@@ -246,9 +248,9 @@ class RoleInstance(ElementOwner):
     def _options(self, options: ChannelOptions) -> ChannelOptions:
         limits = self.node.options
         changes: dict[str, Any] = {}
-        if limits.mailbox is not None and options.mailbox == MAILBOX_MESSAGES:
+        if limits.mailbox is not None and "mailbox" not in options.given:
             changes["mailbox"] = limits.mailbox
-        if limits.mailbox_bytes is not None and options.mailbox_bytes == MAILBOX_BYTES:
+        if limits.mailbox_bytes is not None and "mailbox_bytes" not in options.given:
             changes["mailbox_bytes"] = limits.mailbox_bytes
         return msgspec.structs.replace(options, **changes) if changes else options
 
@@ -625,6 +627,8 @@ class RoleInstance(ElementOwner):
         """Warn of messages and events that a checkpoint, or the final state, will not include."""
         inboxes = (name for name, inbox in self._inboxes.items() if len(inbox))
         warn_of_waiting(self.role, (*inboxes, *self.relations.list_busy_handlers()), is_final=is_final)
+        if not is_final and self.declared.state is not None:
+            warn_of_open_streams(self.role, (call.target.name for call in self.running if call.items is not None))
 
     async def roll_back(self, snapshot: RoleSnapshot[Any, Any]) -> None:
         """Return a role that has been started, and is idle, to a snapshot."""

@@ -60,6 +60,14 @@ def warn_of_waiting(role: Role, names: Iterable[str], *, is_final: bool) -> None
             warn_once(f"{problem}, and a resume or a restart loses them. {cure}.")
 
 
+def warn_of_open_streams(role: Role, names: Iterable[str]) -> None:
+    """Warn of the streams in `names`, since the state of their role may count items that no reader has taken."""
+    for name in names:
+        problem = f"{type(role).__name__}.{name} is open at a checkpoint, and has written items ahead of its reader"
+        cure = "Keep the position in the reader's rc.State, and pass it as an argument"
+        warn_once(f"{problem}. If the stream's own role keeps the position, a resume skips them. {cure}.")
+
+
 @lru_cache(maxsize=256)
 def _list_unsaved(cls: type[Role]) -> dict[str, str]:
     """Return the undeclared names in the code of the user's classes, each with the name of such a class."""

@@ -18,6 +18,7 @@ from rolecall.core.ids import RoleId
 from rolecall.runtime.messaging.failures import from_wire
 from rolecall.runtime.messaging.invocation import BLOCKED, ENDED, RUNNING, CallTarget, Invocation, NodeServices
 from rolecall.runtime.remote.inboxes import MOVED
+from rolecall.runtime.remote.progress import NO_READER, WINDOW_BYTES, measure_report
 from rolecall.runtime.remote.sending import OrderedSender, PeerLinks
 from rolecall.wire import ArgsCodec, Codec, Segment, decode
 from rolecall.wire.link.frames import (
@@ -191,6 +192,8 @@ class RemoteChannel(CallTarget):
         if invocation.items is not None:
             invocation.items.on_read = partial(self._grant, number)
             window = invocation.items.window
+        elif self.options.progress is not None:
+            window = NO_READER if invocation.reports is None else WINDOW_BYTES
         frame = self._frame(invocation, window, size, confirm)
         try:
             self._network.send(host, frame, segments, compress=self._compress, between=(invocation.caller, self.role))
@@ -293,6 +296,7 @@ class RemoteChannel(CallTarget):
         if number in self.under_way:
             invocation = self.under_way[number]
             if invocation.reports is not None:
+                self._network.send(self._remote.host, CreditFrame(number, min(measure_report(segments), 2**31 - 1)))
                 node = self.node_for(invocation.caller)
                 try:
                     hint, limits = self.options.progress or Any, node.wire_limits

@@ -20,9 +20,10 @@ from rolecall.runtime.messaging.queues import QueueAdmission
 from rolecall.runtime.messaging.topics import LocalInbox
 from rolecall.runtime.remote.grouping import send_payloads
 from rolecall.runtime.remote.inboxes import moved
+from rolecall.runtime.remote.progress import RemoteReports
 from rolecall.runtime.remote.requests import REQUESTS_MAX, AnnouncedMessage, EarlyRequest, RemoteAnswer, RoleNotOnPeer
 from rolecall.runtime.remote.sending import Between, PeerLinks
-from rolecall.runtime.remote.subscriptions import RemoteItems, RemoteReports, RemoteSubscriber
+from rolecall.runtime.remote.subscriptions import RemoteItems, RemoteSubscriber
 from rolecall.wire import ArgsCodec, Segment, decode, encode, size_bytes
 from rolecall.wire.link import frames as f
 from rolecall.wire.serialization.bundles import unbundle
@@ -268,10 +269,12 @@ class PeerRequestServer:
         self._send(f.CancelledFrame(number))
 
     def credit(self, number: int, count: int) -> None:
-        """Let the writer of a stream go on."""
+        """Let the writer of a stream, or the reports of a task, go on."""
         invocation = self._requests.get(number)
         if isinstance(invocation, Invocation) and isinstance(invocation.items, RemoteItems):
             invocation.items.grant(count)
+        elif isinstance(invocation, Invocation) and isinstance(invocation.reports, RemoteReports):
+            invocation.reports.grant(count)
 
     def _submit_announced(
         self, mailbox: Mailbox, caller: RoleId, frame: f.CallFrame, deadline: float, segments: Sequence[memoryview],
@@ -339,7 +342,8 @@ class PeerRequestServer:
             when_room = partial(self._network.when_room, self._peer)
             invocation.items = RemoteItems(window, partial(self._item, number, mailbox, invocation.caller), when_room)
         else:
-            invocation.reports = RemoteReports(partial(self._progress, number, mailbox, invocation.caller))
+            send = partial(self._send_report, number, mailbox, invocation.caller)
+            invocation.reports = RemoteReports(window, partial(self._encode_report, mailbox), send)
 
     def finished(self, number: int, mailbox: Mailbox, result: Any) -> None:
         """Answer with the result of a handler."""
@@ -384,15 +388,23 @@ class PeerRequestServer:
         segments = encode(item, mailbox.signature.item, where=f"{mailbox.label}: item")
         self._send(f.ItemFrame(number), segments, compress=mailbox.options.compress, between=(mailbox.role, caller))
 
-    def _progress(self, number: int, mailbox: CallTarget, caller: RoleId, report: Any) -> None:
+    def _encode_report(self, mailbox: CallTarget, report: Any) -> Sequence[Segment] | None:
         try:
-            segments = encode(report, mailbox.options.progress or Any, where=f"{mailbox.label}: progress")
+            return encode(report, mailbox.options.progress or Any, where=f"{mailbox.label}: progress")
+        except RolecallError as error:
+            mailbox.node.dead_letter("progress", mailbox.role, mailbox.name, error)
+            return None
+
+    def _send_report(self, number: int, mailbox: CallTarget, caller: RoleId, segments: Sequence[Segment]) -> bool:
+        try:
             compress = mailbox.options.compress
             self._send(f.ProgressFrame(number), segments, compress=compress, between=(mailbox.role, caller))
         except LinkOverflow:  # of many reports the newest count, and the link is full
-            pass
+            return False
         except RolecallError as error:
             mailbox.node.dead_letter("progress", mailbox.role, mailbox.name, error)
+            return False
+        return True
 
     # ------------------------------------------------------------------------------------------ inboxes and topics
 

@@ -12,7 +12,6 @@ from rolecall.core.ids import RoleId
 from rolecall.core.topics import Conditions, Topic, typed_conditions
 from rolecall.runtime.messaging.directory import LocalNode
 from rolecall.runtime.messaging.failures import from_wire
-from rolecall.runtime.messaging.invocation import Reports
 from rolecall.runtime.messaging.queues import Items, QueueAdmission
 from rolecall.runtime.messaging.topics import Sink, TopicSource
 from rolecall.runtime.remote.inboxes import MOVED, moved
@@ -308,17 +307,6 @@ class _Subscription:
 
 
 # ------------------------------------------------------------------------------------------------- streams and progress
-
-
-class RemoteReports(Reports):
-    """Progress reports that go to the node that started the task."""
-
-    def __init__(self, send: Any) -> None:
-        super().__init__()
-        self._send = send
-
-    def add(self, report: Any) -> None:
-        self._send(report)
 
 
 class RemoteItems(Items[Any]):

@@ -44,9 +44,9 @@ class CallFrame(_Frame, frozen=True, tag=1):
     """Call `channel` of role `to`; the payload holds the arguments.
 
     `remaining_s` is the rest of the deadline at the time of sending, or None; it may be past (negative). `chain` names
-    the calls that wait for this one. `window` is the number of items of a stream that may come before credit is given.
-    With a `size`, the payload has so many bytes and follows in a `PayloadFrame`, after `ReadyFrame`. `confirm` asks for
-    an `AdmittedFrame`.
+    the calls that wait for this one. `window` is the number of items of a stream that may come before credit is given,
+    or of bytes of a task's reports, where 0 means no limit. With a `size`, the payload has so many bytes and follows in
+    a `PayloadFrame`, after `ReadyFrame`. `confirm` asks for an `AdmittedFrame`.
     """
 
     id: Id
