@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from numbers import Real
 from typing import Any
 
 from msgspec import structs
@@ -20,6 +21,8 @@ from rolecall.core.annotations import signature_of
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
+from rolecall.core.notices import warn_once
+from rolecall.core.options import list_own_defaults, list_written_defaults
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role
 
@@ -41,6 +44,11 @@ def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = Non
     Raises:
         ConfigError: there is no such role, or its configuration does not match its class, as with an unknown option.
     """
+    return replace_roles(app, roles, role, options)
+
+
+def replace_roles(app: App, roles: str, role: Any, options: dict[str, Any], chosen: Collection[str] = ()) -> App:
+    """Do what `replace` does; `chosen` are the options that the user has given to a builder."""
     app = with_presets(app)
 
     def change(whole: App, id: RoleId, old: RoleSpec) -> RoleSpec:
@@ -48,11 +56,24 @@ def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = Non
         checked_alone(whole, id, spec if app.is_expanded else final_role(app, id, spec, "replace"), "replace")
         if role is not None:
             _warn_of_lost_behavior(whole, id, spec)
+            _warn_of_unused_defaults(whole, id, spec, {*chosen, *options, *getattr(role, "options", ())})
         return spec
 
     result = _change_roles(app, roles, change)
     unused = set[str]() if app.is_expanded else _referenced(app) - _referenced(result)
     return with_fields(result, parameters={name: value for name, value in app.parameters.items() if name not in unused})
+
+
+def _warn_of_unused_defaults(whole: App, id: RoleId, spec: RoleSpec, chosen: Collection[str]) -> None:
+    """Warn where a new class or extension of the user's has a default, and keeps another value of the role."""
+    old = whole.roles[id.home][id.name]
+    for each in (each for each in (spec.class_, *spec.extensions) if each not in (old.class_, *old.extensions)):
+        new = importing.load(each, f"replace {id}", whole.import_from)
+        for name, default in (list_written_defaults(new) | list_own_defaults(new)).items():
+            kept = None if name in chosen else old.options.get(name)
+            if isinstance(default, Real | str) and isinstance(kept, Real | str) and kept != default:
+                cure = f"Give {name}= to the builder or to rc.replace"
+                warn_once(f"{new.__name__} gets {name}={kept!r} instead of its default, {default!r}. {cure}.")
 
 
 def _warn_of_lost_behavior(whole: App, id: RoleId, spec: RoleSpec) -> None:

@@ -64,6 +64,26 @@ def function_hints(function: Callable[..., Any], owner: type) -> dict[str, Any]:
     return _resolve(_annotations(written), written.__globals__, _defining(function, owner))
 
 
+def bind_type_variables(hints: dict[str, Any], function: Callable[..., Any], owner: type) -> dict[str, Any]:
+    """Return the hints of a method with the types that `owner` gives to the variables of its generic base."""
+    defining = _defining(function, owner)
+    bound: dict[type, dict[Any, Any]] = {}
+    for cls in owner.__mro__:
+        for base in vars(cls).get("__orig_bases__", ()):
+            given = [_substitute(each, bound.get(cls, {})) for each in typing.get_args(base)]
+            origin = typing.get_origin(base)
+            bound.setdefault(origin, dict(zip(getattr(origin, "__parameters__", ()), given, strict=False)))
+    return {name: _substitute(hint, bound.get(defining, {})) for name, hint in hints.items()}
+
+
+def _substitute(hint: Any, bound: dict[Any, Any]) -> Any:
+    if isinstance(hint, TypeVar):
+        found = bound.get(hint, hint)
+        return hint if isinstance(found, typing.ForwardRef) else found
+    variables = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) is not None else ()
+    return hint[tuple(_substitute(each, bound) for each in variables)] if bound.keys() & set(variables) else hint
+
+
 def parameter_hints(function: Callable[..., Any]) -> dict[str, Any]:
     """Return the resolved annotations of what a class or a function is called with, as far as they can be resolved."""
     owner = function if isinstance(function, type) else object

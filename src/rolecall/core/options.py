@@ -13,6 +13,7 @@ import msgspec
 
 from rolecall.core.annotations import class_hints, list_annotated, parameter_hints, signature_of, type_name
 from rolecall.core.errors import ConfigError, DeclarationError, nearest
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 
 REQUIRED: Final[Any] = inspect.Parameter.empty
@@ -216,8 +217,10 @@ def constructor_options(cls: type) -> dict[str, Option]:
     """Return what the constructor of a class takes by name, also if it is written by hand."""
     declared = _merge_options(cls.__mro__)
     named = (p for p in signature_of(cls).parameters.values() if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY))
-    current = (p for p in named if p.default is not msgspec.UNSET)  # the others are deprecated
-    return {p.name: with_default(declared.get(p.name, Option()), p.default) for p in current}
+    defaults = {p.name: p.default for p in named if p.default is not msgspec.UNSET}  # the others are deprecated
+    if generated := _describe_generated(inspect.getattr_static(cls, "__init__")):  # it may be that of a base class
+        defaults |= {name: declared[name].default for name, _ in generated[1] if name in defaults}
+    return {name: with_default(declared.get(name, Option()), default) for name, default in defaults.items()}
 
 
 def list_own_defaults(cls: type) -> dict[str, Any]:
@@ -230,27 +233,47 @@ def list_own_defaults(cls: type) -> dict[str, Any]:
     }
 
 
+def list_written_defaults(cls: type) -> dict[str, Any]:
+    """Return the defaults of the constructor that the user has written for a class or its base."""
+    is_written = "__init__" in vars(cls) and not _describe_generated(vars(cls)["__init__"])
+    written = cls if is_written else _find_written_constructor(cls)
+    parameters = {} if written is None or is_packaged(written) else signature_of(written).parameters
+    return {name: each.default for name, each in parameters.items() if each.default is not each.empty}
+
+
 def _merge_options(bases: Sequence[type]) -> dict[str, Option]:
     """Return the options in the bodies of these classes; of several with one name, that of the first."""
     return {name: each for base in reversed(bases) for name, each in vars(base).get(_OWN, {}).items()}
 
 
 def _collect_options(cls: type) -> None:
-    """Record the options in the body of a class, and leave their defaults as its attributes."""
+    """Record the options in the body of a class and of its mixins, and leave their defaults as its attributes."""
     inherited = _merge_options(cls.__mro__[1:])
     own: dict[str, Option] = {}
-    for name, value in list(vars(cls).items()):
+    for name, (base, value) in _list_unrecorded(cls).items():
         if isinstance(value, Option):
-            own[name] = msgspec.structs.replace(value, owner=cls)
-            if value.default is REQUIRED:
-                delattr(cls, name)
-            else:
+            own[name] = msgspec.structs.replace(value, owner=base)
+            if value.default is not REQUIRED:
                 setattr(cls, name, value.default)
+            elif base is cls:
+                delattr(cls, name)
         elif name in inherited and not inherited[name].is_late and not hasattr(value, "__get__"):
             own[name] = with_default(inherited[name], value)
     if unknown := [name for name in own if name.startswith("_")]:
         raise DeclarationError(f"{type_name(cls)}.{unknown[0]}", "the name of an option must be public")
     setattr(cls, _OWN, own)
+
+
+def _list_unrecorded(cls: type) -> dict[str, tuple[type, Any]]:
+    """Return the attributes of a class, and those of the user's mixins that no class has recorded as options."""
+    found: dict[str, tuple[type, Any]] = {}
+    seen: set[str] = set()
+    for base in cls.__mro__:
+        seen.update(vars(base).get(_OWN, ()) if base is not cls else ())
+        if base is cls or not is_packaged(base):
+            found |= {name: (base, value) for name, value in vars(base).items() if name not in seen}
+        seen.update(vars(base))
+    return found
 
 
 def _add_constructor(cls: type) -> None:
@@ -260,6 +283,7 @@ def _add_constructor(cls: type) -> None:
     if inner is not None:  # it decides about the options of its own class
         taken = {*signature_of(inner).parameters, *_merge_options(inner.__mro__)}
         options = {name: each for name, each in options.items() if name not in taken}
+        _warn_of_written_defaults(cls, inner)
     inherited = inspect.getattr_static(cls, "__init__")
     wanted = inner, list(options.items())
     if _describe_generated(inherited) == wanted or (not options and inherited is vars(inner or object)["__init__"]):
@@ -295,6 +319,15 @@ def _add_constructor(cls: type) -> None:
     __init__.__module__, __init__.__qualname__ = cls.__module__, f"{cls.__qualname__}.__init__"
     vars(__init__).update(__signature__=signature, generated=(__init__, wanted))
     cast(Any, cls).__init__ = __init__
+
+
+def _warn_of_written_defaults(cls: type, inner: type) -> None:
+    """Warn of a value in a user's class that seems to change a default of the constructor of `inner`."""
+    for name, parameter in () if is_packaged(cls) else signature_of(inner).parameters.items():
+        value = vars(cls).get(name, parameter.default)
+        if isinstance(value, Real | str) and isinstance(parameter.default, Real | str) and value != parameter.default:
+            cause = f"{inner.__name__}.__init__ has its own default, {parameter.default!r}"
+            warn_once(f"{cls.__name__}.{name} = {value!r} is not passed on: {cause}. Give it as an option of the role.")
 
 
 def _may_be_dataclass(cls: type) -> bool:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, TypeVa
 import msgspec
 
 from rolecall.core.annotations import members_of, remember_scope, type_name
-from rolecall.core.channels import Channel, ChannelOptions
+from rolecall.core.channels import Channel, ChannelOptions, Unbound, UnboundStream
 from rolecall.core.errors import DeclarationError, LifecycleError, WrongType
 from rolecall.core.ids import RoleId
 from rolecall.core.notices import warn_once
@@ -56,6 +56,11 @@ def _keep_channels(cls: type) -> None:
 
     for name, value in list(vars(cls).items()):
         inherited = next((vars(base)[name] for base in cls.__mro__[1:] if name in vars(base)), None)
+        if inspect.isfunction(value) and isinstance(inspect.unwrap(value), Channel | Unbound | UnboundStream):
+            hint = (
+                "Put `@rc.service`, `@rc.task` or `@rc.stream` above other decorators; to wrap a channel, override it"
+            )
+            raise DeclarationError(f"{cls.__name__}.{name}", "a decorator wraps a channel", hint=hint)
         if isinstance(value, Channel):
             if value.name != name:  # `collect = train`: one handler, two channels
                 declare(name, value.overridden(value.handler))

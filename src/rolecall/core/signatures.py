@@ -10,9 +10,10 @@ from typing import Any
 
 import msgspec
 
-from rolecall.core.annotations import function_hints, signature_of, type_name
+from rolecall.core.annotations import bind_type_variables, function_hints, signature_of, type_name
 from rolecall.core.errors import DeclarationError, WrongArgument
 from rolecall.core.python_internals import is_protocol
+from rolecall.core.randomness import is_packaged
 
 _UNCHECKED = (object,)
 
@@ -44,6 +45,8 @@ class Signature:
                 f"its annotations cannot be resolved: {error}",
                 hint="Import or define it where the class is, and not under `if TYPE_CHECKING:`",
             ) from error
+        if not is_packaged(function):
+            hints = bind_type_variables(hints, function, owner)
         self.channel = channel
         below = () if overridden is None else overridden.parameters
         inherited = {each.name: typing.Optional[each.hint] for each in below if _holds_structs(each.hint)}  # noqa: UP045

@@ -10,6 +10,7 @@ from typing import Any, cast
 from msgspec import UNSET, structs
 
 import rolecall as rc
+from rolecall.app.changing import replace_roles
 from rolecall.app.hardware import Devices, Networks, with_hardware
 from rolecall.app.name_patterns import require_unnumbered
 from rolecall.app.spec import with_fields
@@ -92,7 +93,7 @@ def finish(build: Build, app: rc.App, **places: str) -> rc.App:
 
 
 def _with_own_role(build: Build, app: rc.App, kind: str, place: str) -> rc.App:
-    changed = rc.replace(app, place, build[kind], **build.own_options[kind])
+    changed = replace_roles(app, place, build[kind], build.own_options[kind], build.given)
     for node, specs in app.roles.items():
         for name in specs:
             _require_taken(app, changed, node, name, build.defaults)

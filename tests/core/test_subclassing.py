@@ -1,0 +1,148 @@
+"""What a subclass or a mixin declares takes effect, or gets a warning."""
+
+from __future__ import annotations
+
+import functools
+from typing import ClassVar, Generic, TypeVar
+
+import msgspec
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.learn import LogisticRegression
+
+V = TypeVar("V")
+W = TypeVar("W")
+
+
+def build(**options):
+    return fedavg.app(LogisticRegression, "digits", clients=2, rounds=2, seed=1, **options)
+
+
+def train(**options):
+    return rc.run_sync(build(**options), engine="sim").last("loss")
+
+
+class Fast:
+    lr = 0.5
+
+
+class FastOption:
+    lr: float = rc.option(0.5)
+
+
+class FastRole(rc.Role):
+    lr = 0.5
+
+
+@pytest.mark.parametrize("mixin", [Fast, FastOption, FastRole])
+def test_a_mixin_changes_a_default(mixin):
+    class Mine(mixin, fedavg.Trainer):
+        pass
+
+    class Behind(fedavg.Trainer, mixin):
+        pass
+
+    assert train(trainer=Mine) == train(lr=0.5) != train()
+    assert (Mine(lr=0.2).lr, Behind().lr) == (0.2, fedavg.Trainer().lr)
+
+
+def test_a_plain_mixin_adds_an_option():
+    class Scaling:
+        scale: float = rc.option(0.1, above=0)
+
+    class Mine(Scaling, fedavg.Trainer):
+        pass
+
+    assert (Mine().scale, build(trainer=Mine, scale=2.0).parameters["scale"]) == (0.1, 2.0)
+    with pytest.raises(rc.errors.ConfigError, match="scale is -1"):
+        Mine(scale=-1)
+
+
+def test_an_annotated_attribute_does_not_cancel_a_changed_default():
+    class Scaled(fedavg.Trainer):
+        scale: float = rc.option(1.0)
+
+    class Half(Scaled):
+        scale = 0.5
+        label: ClassVar[str] = "half"
+
+    assert build(trainer=Half).parameters["scale"] == 0.5
+
+
+def test_a_default_that_the_builder_overrides_gets_a_warning(caplog):
+    class Written(fedavg.Trainer):
+        def __init__(self, lr=0.5, **others):
+            super().__init__(lr=lr, **others)
+
+    class Extended(rc.Extension):
+        lr: float = rc.option(0.5)
+
+    class Replaced(fedavg.Trainer):
+        lr = 0.5
+
+    build(trainer=Written, lr=0.2)
+    rc.replace(build(trainer=Replaced), "client*/trainer", Replaced)
+    rc.replace(build(), "client*/trainer", Replaced, lr=0.2)
+    assert not caplog.text
+    build(trainer=Written)
+    build(trainer=rc.RoleSpec(fedavg.Trainer, extensions=[Extended]))
+    rc.replace(build(), "client*/trainer", Replaced)
+    for name in ("Written", "Extended", "Replaced"):
+        assert f"{name} gets lr=0.1 instead of its default, 0.5" in caplog.text
+
+
+def test_a_value_that_a_written_constructor_ignores_gets_a_warning(caplog):
+    class Base(rc.Role):
+        def __init__(self, step=1):
+            self.step = step
+
+    class Assigned(Base):
+        step = 5
+
+    assert "Assigned.step = 5 is not passed on: Base.__init__ has its own default, 1" in caplog.text
+
+
+class Point(msgspec.Struct):
+    x: int
+
+
+class Echo(rc.Role, Generic[V]):
+    @rc.service
+    async def echo(self, value: V) -> list[V]:
+        return [value]
+
+
+class PairEcho(Echo[dict[str, W]]):
+    pass
+
+
+class PointEcho(PairEcho[Point]):
+    pass
+
+
+class Speaker(rc.Role):
+    echo: PointEcho = rc.one()
+
+    async def main(self) -> None:
+        self.log(heard=repr(await self.echo.echo({"a": Point(1)})))
+
+
+def test_a_generic_role_receives_the_types_that_its_subclass_names():
+    roles = {"a": {"echo": rc.RoleSpec(PointEcho), "speaker": rc.RoleSpec(Speaker)}}
+    app = rc.App(name="test", nodes={"a": rc.NodeSpec()}, roles=roles)
+    assert rc.run_sync(app, verify_messages=True).last("heard") == "[{'a': Point(x=1)}]"
+
+
+def test_a_decorator_around_a_channel_is_refused():
+    def timed(function):
+        return functools.wraps(function)(lambda *args: function(*args))
+
+    with pytest.raises(rc.errors.DeclarationError, match=r"Server\.read: a decorator wraps a channel"):
+
+        class Server(rc.Role):
+            @timed
+            @rc.service
+            async def read(self) -> None:
+                pass
