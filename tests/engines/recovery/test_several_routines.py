@@ -45,6 +45,13 @@ def test_a_run_with_a_time_limit_saves_its_last_round(tmp_path):
         assert history.final["w"] == rc.Tensors.load(tmp_path / "model.safetensors")["w"] == [rounds]
 
 
+def test_a_time_limit_waits_for_a_long_round(tmp_path):
+    app = make_app(a=rc.RoleSpec(Endless, {"first_s": 25.0, "later_s": 25.0}), until=rc.config.StopAfter(110))
+    for rounds in (5, 10):
+        history = rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=10, resume="last")
+        assert history.final["w"] == rc.Tensors.load(tmp_path / "model.safetensors")["w"] == [rounds]
+
+
 def test_checkpoints_continue_when_rounds_become_slower(tmp_path):
     app = make_app(a=rc.RoleSpec(Endless, {"first_s": 0.001, "later_s": 10.0, "fails_at": 100}))
     with pytest.raises(rc.errors.ApplicationFailed):

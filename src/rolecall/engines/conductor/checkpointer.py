@@ -367,7 +367,7 @@ class Checkpointer:
             await self._hold_at(done)
             if self._run.routines:
                 await self._call(Agent.end_pauses)
-            with anyio.move_on_after(self._run.last_round_s or DRAIN_S) as scope:
+            with anyio.move_on_after(self._run.last_round_s or await self._estimate_last_round()) as scope:
                 await self._all_wait()
             if self._written is not None:  # what a checkpoint must include depends on what has been saved before
                 await self._written.wait()
@@ -384,6 +384,13 @@ class Checkpointer:
             del taken
             if self._run.is_asynchronous and self._run.routines and self._run.disruption is None:
                 await self._save_between_rounds()
+
+    async def _estimate_last_round(self) -> float:
+        """Return how long the last checkpoint waits for the round. A stop is urgent, but a time limit is not."""
+        if self._run.stopped or not self._run.routines or self._is_asynchronous:
+            return DRAIN_S
+        answers, _ = await self._call(Agent.routine_times)
+        return max([DRAIN_S, *(1.5 * times.longest_s for answer in answers.values() for times in answer.values())])
 
     async def _save_between_rounds(self) -> None:
         """Save asynchronous roles again once each has ended its round; a slow one must not delay the first save."""
