@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -149,3 +150,37 @@ def test_a_run_with_a_live_object_resumes_from_its_python_file(run, tmp_path):
     second, _ = run("--resume", first, "--set", "rounds=3")
     third, _ = run("--resume", second)
     assert max(metric.get("round", 0) for metric in metrics(third)) == 3
+
+
+def test_a_copied_project_resumes_with_its_own_file_and_into_its_own_runs(run, tmp_path, monkeypatch):
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a" / "live.py").write_text(LIVE)
+    monkeypatch.chdir(tmp_path / "a")
+    first, _ = run("live.py", "--engine", "sim", "--checkpoint-every", "1")
+    monkeypatch.chdir(shutil.copytree(tmp_path / "a", tmp_path / "b"))
+    second, told = run("--resume", Path("runs", first.name), "--set", "rounds=3")
+    assert second.parent == tmp_path / "b" / "runs"
+    assert options(second)["application"] == str(tmp_path / "b" / "live.py")
+    assert f"loading {tmp_path / 'b' / 'live.py'}" in told
+
+
+def test_a_run_with_a_live_object_replays_from_its_python_file(run, rolecall, tmp_path):
+    (tmp_path / "live.py").write_text(LIVE)
+    first, _ = run("live.py", "--engine", "sim", "--set", "rounds=3", "--seed", "7")
+    done = rolecall("replay", first)
+    assert (done.code, "replay: as in" in done.err) == (0, True), done.err
+
+
+def test_fewer_rounds_than_the_checkpoint_has_get_a_warning(run):
+    first, _ = run("app.yaml", "--set", "rounds=4")
+    second, _ = run("--resume", first, "--set", "rounds=2")
+    assert "rounds is 2, but the checkpoint is of round 4" in (second / "log.txt").read_text()
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("dpsgd", "the mean of 3 roles"), ("local-only", "own models are not in it"), ("fedavg", None)]
+)
+def test_a_run_says_if_its_saved_model_is_not_the_one_that_was_scored(rolecall, name, text):
+    done = rolecall("demo", name, "--nodes", "3", "--set", "rounds=2", "--engine", "sim")
+    assert done.code == 0, done.err
+    assert (text in done.out) if text else ("model.safetensors has" not in done.out)

@@ -16,6 +16,7 @@ from rolecall.app.files import is_saved_as, list_live_kinds
 from rolecall.app.population import compact
 from rolecall.app.spec import App
 from rolecall.cli.options import notify
+from rolecall.cli.resuming import locate_application
 from rolecall.control import registry
 from rolecall.core.errors import ConfigError
 from rolecall.core.files import write_whole
@@ -144,10 +145,7 @@ def _list_runs(application: Path, runs_dir: Path) -> Iterator[tuple[Path, RunOpt
         options = read_options(directory)
         if options is None or options.application is None:
             continue
-        places = [Path(options.application)]
-        with suppress(ValueError):  # they are on different drives
-            relative = os.path.relpath(options.application, options.runs_dir)
-            places.append(Path(os.path.abspath(runs_dir / relative)))  # the project may have moved with its runs
+        places = Path(options.application), locate_application(options.application, options.runs_dir, runs_dir)
         if application.resolve() in map(Path.resolve, places):
             yield directory, options
 

@@ -43,6 +43,26 @@ def carry_over(earlier: RunOptions, now: RunOptions, given: Collection[str]) -> 
     return structs.replace(now, **kept, overrides=[*overrides, *now.overrides])
 
 
+def read_project_options(directory: Path) -> RunOptions | None:
+    """Return the options of a run; if its project was moved or copied with it, with the new paths."""
+    options = read_options(directory)
+    if options is None or options.application is None:
+        return options
+    runs_dir = directory.absolute().parent
+    beside = locate_application(options.application, options.runs_dir, runs_dir)
+    if beside.exists() and beside.resolve() != Path(options.application).resolve():
+        return structs.replace(options, application=str(beside), runs_dir=str(runs_dir))
+    return options
+
+
+def locate_application(application: str, earlier_runs_dir: str, runs_dir: Path) -> Path:
+    """Return where an application is if it has moved together with its runs."""
+    try:
+        return Path(os.path.abspath(runs_dir / os.path.relpath(application, earlier_runs_dir)))
+    except ValueError:  # they are on different drives
+        return Path(application)
+
+
 def has_live_objects(saved: Path) -> bool:
     """Return whether a run's saved application lacks objects that only its Python file can make."""
     try:
@@ -54,7 +74,7 @@ def has_live_objects(saved: Path) -> bool:
 def load_with_project(path: Path) -> App:
     """Load an application; that of a run directory also finds the modules beside the Python file that it came from."""
     app = load(path)
-    earlier = read_options(Path(app.source.directory)) if app.is_expanded and app.source.directory else None
+    earlier = read_project_options(Path(app.source.directory)) if app.is_expanded and app.source.directory else None
     if app.import_from or earlier is None or earlier.application is None:
         return app
     original = Path(earlier.application)

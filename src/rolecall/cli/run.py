@@ -377,17 +377,18 @@ def _resume_last(file: Path, options: RunOptions, given: set[str]) -> tuple[Last
 
 def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, RunOptions]:
     """Return the application file and the options of a resumed run."""
-    from rolecall.cli.resuming import carry_over, has_live_objects
+    from rolecall.cli.resuming import carry_over, has_live_objects, read_project_options
     from rolecall.engines.recovery.checkpoints import find_checkpoint
-    from rolecall.observe.run_directory import read_options
 
     directory = find_checkpoint(resume).parent
-    earlier = read_options(directory)
+    earlier = read_project_options(directory)
     merged = options if earlier is None else carry_over(earlier, options, given)
     if options.application is not None:
         return Path(options.application), merged
     saved, has_original = directory / "app.yaml", merged.application is not None and Path(merged.application).exists()
     needs_parameters = not all(override.startswith("containers.") for override in options.overrides)
+    if merged.application is not None and not has_original and (needs_parameters or has_live_objects(saved)):
+        shared.notify(f"resume: {merged.application}, which that run was started from, is no longer there")
     if not needs_parameters and not (has_original and has_live_objects(saved)):
         return saved, merged
     if merged.application is None or not has_original:
@@ -396,6 +397,7 @@ def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, 
             "the parameters of a run's saved application are already expanded",
             hint="Also give the original application file, as in: rolecall run app.yaml --resume RUN --set rounds=50",
         )
+    shared.notify(f"resume: loading {merged.application}")
     return Path(merged.application), merged
 
 
@@ -528,6 +530,11 @@ def replay(
         debug=debug,
         on_directory=made.append,
     )
+    if before.original is not None:  # which lacks what the command has added
+        shared.notify(f"replay: loading {before.original}")
+        options, seed = before.options, before.summary.get("seed")
+        settings = replace(settings, overrides=tuple(options.overrides), seed=seed, on_failure=options.on_failure)
+        settings = replace(settings, heartbeat_timeout_s=options.heartbeat_timeout_s)
     try:
         run_application(before.application, settings)
     except typer.Exit as ended:
@@ -549,10 +556,15 @@ class _RunFiles:
     """The results in a run directory."""
 
     def __init__(self, path: Path) -> None:
-        from rolecall.observe.run_directory import RESUMED, RunOptions, read_options
+        from rolecall.cli.resuming import has_live_objects, read_project_options
+        from rolecall.observe.run_directory import RESUMED, RunOptions
 
         self._path = path
-        self.options = read_options(path) or RunOptions()
+        self.options = read_project_options(path) or RunOptions()
+        original = _path(self.options.application)
+        is_needed = original is not None and original.exists() and has_live_objects(path / "app.yaml")
+        self.original = original if is_needed else None
+        """The file that the run was started from, if only that can make the objects of its application."""
         self.resumed = path / RESUMED if (path / RESUMED).exists() else None
         try:
             self.summary: dict[str, Any] = msgspec.json.decode((path / "summary.json").read_bytes())
@@ -565,10 +577,10 @@ class _RunFiles:
             ) from None  # fmt: skip
 
     def application(self) -> App:
-        """Return the expanded application."""
+        """Return the expanded application, or the original one."""
         from rolecall.cli.resuming import load_with_project
 
-        return load_with_project(self._path / "app.yaml")
+        return load_with_project(self.original or self._path / "app.yaml")
 
     def summary_line(self) -> str:
         """Return the results in one line."""

@@ -164,6 +164,8 @@ class _Session:
             check_settings(app)
         directory = RunDirectory.create(settings.runs_dir, app.name, now=datetime.now())
         info = describe_run(app, _architecture(app), settings.engine, directory.path)
+        if any(getattr(each.role_class, "has_personal_model", False) for each in deployed.samples()):
+            info = structs.replace(info, has_personal_models=True)
         recording = self._recording = Recording(directory, info, notify)
         if resumed is None and last is not None:
             last.hand_over_account(directory.path)

@@ -288,6 +288,7 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     main_metric: str | None = None
     model_role: str | None = None
     role_counts: dict[str, int] = {}
+    has_personal_models: bool = False
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):

@@ -145,6 +145,10 @@ class PlainProgress:
             self.log(f"privacy spent: epsilon {_short(summary.epsilon)}")
         if summary.digest is not None:
             self.log(f"digest of the final parameters: {summary.digest}")
+            if self.plan is not None and self.plan.has_personal_models:
+                self.log("model.safetensors has the shared parameters; the clients' own models are not in it")
+            elif self.series.main_metric is not None and (count := self.series.reporters()) > 1:
+                self.log(f"the scores are the mean of {count} roles; model.safetensors has one role's parameters")
         if self._simulated:
             self.log(self._simulated)
         if summary.run_dir is not None:

@@ -390,7 +390,8 @@ class Checkpointer:
         if self._run.stopped or not self._run.routines or self._is_asynchronous:
             return DRAIN_S
         answers, _ = await self._call(Agent.routine_times)
-        return max([DRAIN_S, *(1.5 * times.longest_s for answer in answers.values() for times in answer.values())])
+        rounds_s: list[float] = [times.longest_s for answer in answers.values() for times in answer.values()]
+        return max(DRAIN_S, 1.5 * max(rounds_s, default=0.0))
 
     async def _save_between_rounds(self) -> None:
         """Save asynchronous roles again once each has ended its round; a slow one must not delay the first save."""

@@ -46,6 +46,7 @@ FORMAT: Final = 3
 _VALUE, _FORMAT = "rolecall.value", "rolecall.format"
 _DAMAGED_HINT: Final = "Copy it again, or resume from another checkpoint"
 _Rows = list[tuple[float, str, dict[str, MetricValue]]]
+START_FROM_WEIGHTS: Final = "To start from the weights only, load model.safetensors into your model, and omit resume"
 
 
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,7 +136,8 @@ def _read(file: Path) -> tuple[Checkpoint, int]:
         problem = f"this checkpoint has format {version}, and this version of rolecall reads formats up to {FORMAT}"
         raise DataError(file, problem, "Upgrade rolecall")
     if not has_checksum and _VALUE not in metadata:
-        raise DataError(file, "this is not a checkpoint", "Name the directory, or last-checkpoint.safetensors in it")
+        hint = f"Name the directory, or last-checkpoint.safetensors in it. {START_FROM_WEIGHTS}"
+        raise DataError(file, "this is not a checkpoint", hint)
     try:
         segments = read_segments(file) if version == str(FORMAT) else _read_older(file, has_checksum)
         checkpoint = decode(segments, Checkpoint, limits=ANY_SIZE, where="its content")

@@ -45,8 +45,13 @@ from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import list_keys
 from rolecall.engines.node.saved_states import read_snapshot, require_same_state
+from rolecall.engines.recovery.checkpoint_file import (
+    START_FROM_WEIGHTS,
+    describe_parameters,
+    read_checkpoint,
+    write_checkpoint,
+)
 from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
-from rolecall.engines.recovery.checkpoint_file import describe_parameters, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.ledger import Ledger
 from rolecall.engines.recovery.ledger_places import ACCOUNT_FILE, find_privacy_mismatch, open_ledger
 from rolecall.engines.recovery.parts import describe_parts
@@ -394,6 +399,9 @@ def checkpoints_for(
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
     _warn_of_other_parameters(resumed.parameters, parameters)
+    if isinstance(rounds := deployed.app.parameters.get("rounds"), int) and rounds < resumed.round:
+        text = "resume: rounds is %d, but the checkpoint is of round %d already. It is the total, so raise it to go on"
+        logger.warning(text, rounds, resumed.round)
     return Checkpoints(place, every, resumed, file, data, parameters)
 
 
@@ -444,9 +452,8 @@ def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> 
     """
     if str(resume) in (*_MODEL, "failed"):
         if directory is None:
-            raise ConfigError(
-                f"resume {resume}", "the checkpoint directory is not specified", hint='Give checkpoints="its/directory"'
-            )
+            hint = 'Give checkpoints="its/directory", or resume="its/run/directory"'
+            raise ConfigError(f"resume {resume}", "the checkpoint directory is not specified", hint=hint)
         file = Path(directory, _CHECKPOINT.format(resume))
     else:
         file = Path(resume)
@@ -471,7 +478,7 @@ def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
     checkpoint = read_checkpoint(file)
     if checkpoint.application != deployed.app.name:
         problem = f"{file} belongs to the application {checkpoint.application!r}, not {deployed.app.name!r}"
-        raise ConfigError("resume", problem)
+        raise ConfigError("resume", problem, hint=START_FROM_WEIGHTS)
     other_privacy = find_privacy_mismatch(deployed, checkpoint, file)
     asked = set[type[Role]]()
     for role, saved in checkpoint.roles.items():
