@@ -63,6 +63,12 @@ def get_gathered(future: Any) -> Sequence[Any]:
     return getattr(future, "_children", ())
 
 
+def is_shield(future: Any) -> bool:
+    """Return whether a future is one that `asyncio.shield` has returned."""
+    callbacks = getattr(future, "_callbacks", None) or ()
+    return any(getattr(callback, "__qualname__", "").startswith("shield.") for callback, _ in callbacks)
+
+
 def count_callbacks(future: Any) -> int:
     """Return the number of a future's callbacks; raise `AttributeError` in an unknown release."""
     return len(future._callbacks or ())

@@ -148,6 +148,15 @@ class Waiter(rc.Role):
             case "task group":
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(producer.run)
+            case "shield":
+                await asyncio.shield(producer.run())
+            case "progress":
+                async for _ in await producer.run.start():
+                    pass
+            case "long poll":
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(producer.result)
+                    await anyio.sleep(1000)
             case "result":
                 await producer.result()
             case "handle":
@@ -168,6 +177,7 @@ def make_waiting(how, **options):
 
 
 WAYS = ["take", "collect", "events", "call", "result", "handle", "group", "gather", "wait_for", "task group"]
+WAYS += ["shield", "progress"]
 
 
 @pytest.mark.parametrize("how", WAYS)
@@ -181,7 +191,7 @@ def test_the_role_that_hangs_is_blamed_and_not_the_one_that_waits_for_it(how):
         simulate(make_waiting(how, hangs_at=12))
 
 
-@pytest.mark.parametrize("how", ["lost reply", "background"])
+@pytest.mark.parametrize("how", ["lost reply", "background", "long poll"])
 def test_the_progress_of_another_role_does_not_hide_a_hang(how):
     with pytest.raises(rc.errors.ApplicationFailed, match=r"^b/r\b.*it hangs") as raised:
         simulate(make_waiting(how))

@@ -363,6 +363,9 @@ class Checkpointer:
             self._running.cancel()
             done = max((await self._hold_at(0)).values(), default=0)
             if self._run.routines and not (done or self._round):
+                if not self._run.stopped:
+                    cure = "Await self.safe_point() there, or make a resumable task the start call"
+                    logger.warning("checkpoints: none was saved, since no routine has passed a safe point. %s.", cure)
                 return
             await self._hold_at(done)
             if self._run.routines:

@@ -46,7 +46,7 @@ class Routines:
     ) -> None:
         self._run, self._members, self._places = run, members, places
         self._checkpointer, self._result = checkpointer, result
-        self.snapshots = SnapshotKeeper(run, members, places, checkpointer)
+        self.snapshots = SnapshotKeeper(run, members, places, checkpointer, self._goes_on)
         self.deployer = Deployer(run, members, places, self.snapshots, partial(self._start_late, has_joined=True))
         sizes = RoleSizes(run, members, places, self.snapshots)
         self.supervisor = Supervisor(run, members, places, self.deployer, sizes, self._start_late)
@@ -74,7 +74,7 @@ class Routines:
         if self._run.policies.any_restarts:
             self._run.observers.append(self._note_pause)
             self.supervisor.open(tasks)
-            tasks.start_soon(self.snapshots.run, self._goes_on)
+            tasks.start_soon(self.snapshots.run)
         seen: Counter[str] = Counter()
         for number, call in enumerate(started):
             seen[call.call] += 1

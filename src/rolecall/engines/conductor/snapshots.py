@@ -36,12 +36,14 @@ class SnapshotKeeper:
     """Takes snapshots while a routine waits at a safe point: of its node, and for a start call also of those it drives.
 
     A node is driven by a start call if it has no routine of its own. Their snapshots are of the same moment, so that a
-    round which is repeated begins from the same states.
+    round which is repeated begins from the same states. `goes_on` says whether a routine has yet to end.
     """
 
     def __init__(
-        self, run: RunState, members: Membership, places: RolePlaces, checkpointer: Checkpointer | None
-    ) -> None:
+        self, run: RunState, members: Membership, places: RolePlaces, checkpointer: Checkpointer | None,
+        goes_on: Callable[[str], bool],
+    ) -> None:  # fmt: skip
+        self._goes_on = goes_on
         self._run, self._members, self._places, self._checkpointer = run, members, places, checkpointer
         self._started, self._calls = started_roles(run), calls(run.app)
         resumed = None if run.checkpoints is None else run.checkpoints.resumed
@@ -134,6 +136,7 @@ class SnapshotKeeper:
             return False
         for task in others:
             own |= _result_of(task)
+        own = self._drop_unsettled(own, routine, is_start_call)
         self._saved |= own
         if self._checkpointer is not None and is_start_call:
             self._checkpointer.restart_snapshots |= {each: saved for each, saved in own.items() if saved}
@@ -148,6 +151,17 @@ class SnapshotKeeper:
         self._rounds[routine] = before + rounds
         self._run.repeats.commit(own)
         return True
+
+    def _drop_unsettled(self, found: _Saved, routine: str, is_start_call: bool) -> _Saved:
+        """Return snapshots without those of roles that another routine saves, which may be within its round."""
+        role, unsettled = routine.rpartition(".")[0], set[str]()
+        mains = (f"{each}.main" for each in found.keys() & self._places.mains.keys())
+        for other in (*mains, *(call.call for call in self._calls)):
+            if other != routine and other in self._covered_by and self._goes_on(other):
+                unsettled.add(other.rpartition(".")[0])
+                if not is_start_call and not other.endswith(".main"):
+                    unsettled |= self._covered_by[other] - self._places.mains.keys()
+        return {each: saved for each, saved in found.items() if each == role or each not in unsettled}
 
     @cached_property
     def _model_role(self) -> RoleId | None:
@@ -176,8 +190,9 @@ class SnapshotKeeper:
         self._saved |= (found := _result_of(task))
         self._behind.update(found)
 
-    async def run(self, goes_on: Callable[[str], bool]) -> None:
-        """Take snapshots from time to time of the nodes that no safe point covers, of a routine that `goes_on`."""
+    async def run(self) -> None:
+        """Take snapshots from time to time of the nodes that no safe point of a running routine covers."""
+        goes_on = self._goes_on
         try:
             while True:
                 await anyio.sleep(PERIOD_S)

@@ -39,9 +39,11 @@ class WaitGraph:
             if served == self.served:
                 break
             self.served = served
-        # A single call to a role of which another routine advances may be waiting for that routine's result.
+        # A single call may be waiting for the result of a routine that advances, or be a long poll in the background.
         self._stalled = [
-            (wait, who) for wait, who in stalled if wait.kind != "call" or who not in busy or self._has_begun(wait, who)
+            (wait, who)
+            for wait, who in stalled
+            if wait.kind != "call" or (who not in busy and wait.work in self.waiting) or self._has_begun(wait, who)
         ]
         self.calling = self.served | {wait.work for wait, _ in self._stalled}
 

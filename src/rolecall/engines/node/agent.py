@@ -145,7 +145,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
 
     @cached_property
     def _routines(self) -> RoutineProgress:
-        return RoutineProgress(self._node, self._request_snapshots)
+        return RoutineProgress(self._node, self._request_snapshots, self._states.steps)
 
     @cached_property
     def _probe(self) -> ActivityProbe:
@@ -546,12 +546,15 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
 
     @service(allow="manager", concurrent=True)
     async def snapshots(
-        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None
+        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None, is_fresh: bool = False
     ) -> dict[RoleId, TypedValue]:
         """Return the snapshots of some roles or of all, except empty ones, once the conductor has all records.
 
-        A private node keeps them as `keep` says, and returns references.
+        A private node keeps them as `keep` says, and returns references. A role that runs a resumable task for another
+        is saved as it was at a safe point of that task: the next one if `is_fresh`, else an earlier one.
         """
+        if is_fresh:
+            await self._states.steps.refresh(roles)
         found = await self._take_snapshots(roles, keep)
         await self._all_reported()
         return found

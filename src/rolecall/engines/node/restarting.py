@@ -15,6 +15,7 @@ from rolecall.core.context import CURRENT
 from rolecall.core.errors import RoleLost
 from rolecall.core.records import Status
 from rolecall.engines.node.reports import DeployRequest
+from rolecall.engines.node.task_steps import TaskSteps
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance, RoleSnapshot
 from rolecall.runtime.hosting.waits import name_work
@@ -57,10 +58,11 @@ class RoutineProgress:
         "_request_snapshots",
         "_snapshot_every",
         "_start_calls",
+        "_steps",
     )
 
-    def __init__(self, node: Node, request_snapshots: Callable[[str, int], Awaitable[None]]) -> None:
-        self._node, self._request_snapshots = node, request_snapshots
+    def __init__(self, node: Node, request_snapshots: Callable[[str, int], Awaitable[None]], steps: TaskSteps) -> None:
+        self._node, self._request_snapshots, self._steps = node, request_snapshots, steps
         self._progress: dict[str, _Progress] = {}
         """By routine, such as `server/coordinator.run`."""
         self._passed_s: dict[str, float] = {}
@@ -97,6 +99,8 @@ class RoutineProgress:
         progress = self._progress.get(routine)
         if progress is None or progress.instance is not instance:
             if routine != f"{instance.id}.main" and routine not in self._start_calls:
+                if not instance.main_goes_on and not any(call.label in self._start_calls for call in instance.running):
+                    self._steps.pass_safe_point(instance, restarts=self._snapshot_every is not None)
                 return
             progress = self._progress[routine] = _Progress(instance, anyio.current_time())
             instance.check_fast_forward(routine)

@@ -19,6 +19,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModels
 from rolecall.engines.node.models import HeldModel, StateSummary, whole_model
 from rolecall.engines.node.reports import DeclaredState, DeployRequest, RoleState, TypedValue
+from rolecall.engines.node.task_steps import TaskSteps
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance, snapshot_type
 from rolecall.runtime.hosting.rounds import RoundGate
@@ -35,14 +36,15 @@ class RoleStates:
     Attributes:
         failed: the last states of roles whose main routine has failed.
         best: the best tested model of each role in this run.
+        steps: the safe points of the resumable tasks that roles have called.
     """
 
-    __slots__ = ("_node", "best", "failed")
+    __slots__ = ("_node", "best", "failed", "steps")
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.failed: dict[RoleId, DeclaredState] = {}
-        self.best = BestModels()
+        self.best, self.steps = BestModels(), TaskSteps()
 
     def begin_run(self, app: App, request: DeployRequest, on_wait: Callable[[str, int], None]) -> None:
         """Let the routines of an application wait for a checkpoint after some rounds, where the run takes any."""
@@ -107,7 +109,7 @@ class RoleStates:
             is_arriving = instance.arrived and instance.status is Status.STARTING  # its elements are not restored yet
             if is_arriving or (is_new and instance.hosting.snapshot is None):
                 continue
-            snapshot = instance.snapshot()
+            snapshot = self.steps.take(instance)
             instance.warn_of_waiting(is_final=False)
             has_state = snapshot.state is not None or snapshot.extra is not None
             if has_state or snapshot.draws or snapshot.elements or snapshot.attributes:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from rolecall.core.anyio_internals import list_tasks
-from rolecall.core.python_internals import count_callbacks, get_awaited_future, get_gathered
+from rolecall.core.python_internals import count_callbacks, get_awaited_future, get_gathered, is_shield
 
 ENDLESS_S: Final = 7 * 86_400.0
 """A sleep, a timeout or a modelled computation that is longer than this is taken to have no end."""
@@ -104,7 +104,7 @@ def is_main_passive(instance: Any) -> bool:
 def is_passive(task: asyncio.Task[Any]) -> bool:
     """Return whether a task waits only for other tasks: to end, or to release a lock, set an event or fill a queue."""
     waiter, frames = get_awaited_future(task), list(_list_frames(task))
-    if isinstance(waiter, asyncio.Task) or get_gathered(waiter):
+    if isinstance(waiter, asyncio.Task) or get_gathered(waiter) or is_shield(waiter):
         return True
     module = str(frames[-1].f_globals.get("__name__")) if frames else ""
     return module.startswith(("asyncio.", "anyio.")) and frames[-1].f_code.co_name in _WAITS_FOR_TASKS

@@ -252,7 +252,11 @@ class Handle(TaskHandle[T, Any], Generic[T]):
         return await self._invocation.outcome()
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        return self._reports
+        return self
+
+    async def __anext__(self) -> Any:
+        with record_waiting(self._host, self._invocation.target.name, self.role):
+            return await anext(self._reports)
 
     def __del__(self) -> None:
         if not self._told:
