@@ -162,6 +162,9 @@ def test_a_copied_project_resumes_with_its_own_file_and_into_its_own_runs(run, t
     assert second.parent == tmp_path / "b" / "runs"
     assert options(second)["application"] == str(tmp_path / "b" / "live.py")
     assert f"loading {tmp_path / 'b' / 'live.py'}" in told
+    Path("live.py").write_text("raise SystemExit('the file of another project')")
+    _, told = run("--resume", Path("runs", first.name), "--set", "rounds=3")
+    assert f"loading {tmp_path / 'a' / 'live.py'}" in told
 
 
 def test_a_run_with_a_live_object_replays_from_its_python_file(run, rolecall, tmp_path):

@@ -48,6 +48,27 @@ def test_a_mixin_changes_a_default(mixin):
     assert (Mine(lr=0.2).lr, Behind().lr) == (0.2, fedavg.Trainer().lr)
 
 
+def test_a_subclass_overrides_a_mixin_that_it_shares_with_another():
+    class Logged(Fast, fedavg.Trainer):
+        pass
+
+    class Careful(Fast, fedavg.Trainer):
+        lr = 0.001
+
+    class Both(Logged, Careful):
+        pass
+
+    assert Both().lr == build(trainer=Both).parameters["lr"] == 0.001
+
+
+def test_a_role_may_have_a_member_named_options():
+    class Mine(fedavg.Trainer):
+        options: dict | None = rc.option(None)
+
+    assert train(trainer=Mine) == train()
+    assert rc.replace(build(), "client*/trainer", Mine).name == "fedavg"
+
+
 def test_a_plain_mixin_adds_an_option():
     class Scaling:
         scale: float = rc.option(0.1, above=0)

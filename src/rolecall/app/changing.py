@@ -22,7 +22,7 @@ from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.notices import warn_once
-from rolecall.core.options import list_own_defaults, list_written_defaults
+from rolecall.core.options import list_own_defaults, read_init_defaults
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role
 
@@ -56,7 +56,9 @@ def replace_roles(app: App, roles: str, role: Any, options: dict[str, Any], chos
         checked_alone(whole, id, spec if app.is_expanded else final_role(app, id, spec, "replace"), "replace")
         if role is not None:
             _warn_of_lost_behavior(whole, id, spec)
-            _warn_of_unused_defaults(whole, id, spec, {*chosen, *options, *getattr(role, "options", ())})
+            _warn_of_unused_defaults(
+                whole, id, spec, {*chosen, *options, *(role.options if isinstance(role, RoleSpec) else ())}
+            )
         return spec
 
     result = _change_roles(app, roles, change)
@@ -69,10 +71,10 @@ def _warn_of_unused_defaults(whole: App, id: RoleId, spec: RoleSpec, chosen: Col
     old = whole.roles[id.home][id.name]
     for each in (each for each in (spec.class_, *spec.extensions) if each not in (old.class_, *old.extensions)):
         new = importing.load(each, f"replace {id}", whole.import_from)
-        for name, default in (list_written_defaults(new) | list_own_defaults(new)).items():
+        for name, default in (read_init_defaults(new) | list_own_defaults(new)).items():
             kept = None if name in chosen else old.options.get(name)
             if isinstance(default, Real | str) and isinstance(kept, Real | str) and kept != default:
-                cure = f"Give {name}= to the builder or to rc.replace"
+                cure = f"To choose, give {name}= in the call that names the class"
                 warn_once(f"{new.__name__} gets {name}={kept!r} instead of its default, {default!r}. {cure}.")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import os
 import shlex
 import sys
@@ -50,9 +51,14 @@ def read_project_options(directory: Path) -> RunOptions | None:
         return options
     runs_dir = directory.absolute().parent
     beside = locate_application(options.application, options.runs_dir, runs_dir)
-    if beside.exists() and beside.resolve() != Path(options.application).resolve():
-        return structs.replace(options, application=str(beside), runs_dir=str(runs_dir))
-    return options
+    original = Path(options.application)
+    if not beside.exists() or beside.resolve() == original.resolve():
+        return options
+    # A file with other content may be an edited copy, but also that of another project, which must not run unasked.
+    is_same = not original.exists() or (
+        beside.is_file() and original.is_file() and filecmp.cmp(beside, original, False)
+    )
+    return structs.replace(options, application=str(beside if is_same else original), runs_dir=str(runs_dir))
 
 
 def locate_application(application: str, earlier_runs_dir: str, runs_dir: Path) -> Path:

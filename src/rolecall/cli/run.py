@@ -397,7 +397,7 @@ def _resumed(resume: Path, options: RunOptions, given: set[str]) -> tuple[Path, 
             "the parameters of a run's saved application are already expanded",
             hint="Also give the original application file, as in: rolecall run app.yaml --resume RUN --set rounds=50",
         )
-    shared.notify(f"resume: loading {merged.application}")
+    shared.notify(f"resume: loading {merged.application}. To use another file, name it before --resume")
     return Path(merged.application), merged
 
 

@@ -64,24 +64,28 @@ def function_hints(function: Callable[..., Any], owner: type) -> dict[str, Any]:
     return _resolve(_annotations(written), written.__globals__, _defining(function, owner))
 
 
-def bind_type_variables(hints: dict[str, Any], function: Callable[..., Any], owner: type) -> dict[str, Any]:
-    """Return the hints of a method with the types that `owner` gives to the variables of its generic base."""
-    defining = _defining(function, owner)
-    bound: dict[type, dict[Any, Any]] = {}
+def list_type_arguments(function: Callable[..., Any], owner: type) -> dict[Any, Any]:
+    """Return the types that `owner` gives to the variables of the generic base that defines one of its methods."""
+    bound: dict[Any, dict[Any, Any]] = {}
     for cls in owner.__mro__:
         for base in vars(cls).get("__orig_bases__", ()):
-            given = [_substitute(each, bound.get(cls, {})) for each in typing.get_args(base)]
+            given = [substitute(each, bound.get(cls, {})) for each in typing.get_args(base)]
             origin = typing.get_origin(base)
             bound.setdefault(origin, dict(zip(getattr(origin, "__parameters__", ()), given, strict=False)))
-    return {name: _substitute(hint, bound.get(defining, {})) for name, hint in hints.items()}
+    return {name: each for name, each in bound.get(_defining(function, owner), {}).items() if _is_resolved(each)}
 
 
-def _substitute(hint: Any, bound: dict[Any, Any]) -> Any:
+def substitute(hint: Any, bound: dict[Any, Any]) -> Any:
+    """Return a hint with types in place of its variables."""
     if isinstance(hint, TypeVar):
-        found = bound.get(hint, hint)
-        return hint if isinstance(found, typing.ForwardRef) else found
+        return bound.get(hint, hint)
     variables = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) is not None else ()
-    return hint[tuple(_substitute(each, bound) for each in variables)] if bound.keys() & set(variables) else hint
+    return hint[tuple(substitute(each, bound) for each in variables)] if bound.keys() & set(variables) else hint
+
+
+def _is_resolved(hint: Any) -> bool:
+    parts = () if typing.get_origin(hint) is typing.Literal else typing.get_args(hint)
+    return not isinstance(hint, str | typing.ForwardRef) and all(map(_is_resolved, parts))
 
 
 def parameter_hints(function: Callable[..., Any]) -> dict[str, Any]:

@@ -201,10 +201,10 @@ def declared_options(cls: type) -> dict[str, Option]:
     """Return the options that a class declares or inherits, in the order of its constructor."""
     found: dict[str, Option] = {}
     for base in reversed(cls.__mro__):
-        own: Mapping[str, Option] = vars(base).get(_OWN, {})
+        own = _list_options(base, found)
         # A method or a relationship of a subclass may have the name of an option that was added to its base later.
         hidden = {name for name in found if name not in own and hasattr(vars(base).get(name), "__get__")}
-        found = {name: each for name, each in found.items() if name not in hidden} | dict(own)
+        found = {name: each for name, each in found.items() if name not in hidden} | own
     ordering = next((base for base in cls.__mro__ if _TAKES in vars(base)), None)
     if ordering is None:
         return found
@@ -225,15 +225,14 @@ def constructor_options(cls: type) -> dict[str, Option]:
 
 def list_own_defaults(cls: type) -> dict[str, Any]:
     """Return the defaults that the user's classes among the bases of a class have declared or changed."""
-    own = _merge_options([base for base in cls.__mro__ if not is_packaged(base)])
     return {
         name: each.default
         for name, each in declared_options(cls).items()
-        if name in own and each.default is not REQUIRED
+        if each.default is not REQUIRED and not is_packaged(_find_owner(cls, name, each))
     }
 
 
-def list_written_defaults(cls: type) -> dict[str, Any]:
+def read_init_defaults(cls: type) -> dict[str, Any]:
     """Return the defaults of the constructor that the user has written for a class or its base."""
     is_written = "__init__" in vars(cls) and not _describe_generated(vars(cls)["__init__"])
     written = cls if is_written else _find_written_constructor(cls)
@@ -243,37 +242,52 @@ def list_written_defaults(cls: type) -> dict[str, Any]:
 
 def _merge_options(bases: Sequence[type]) -> dict[str, Option]:
     """Return the options in the bodies of these classes; of several with one name, that of the first."""
-    return {name: each for base in reversed(bases) for name, each in vars(base).get(_OWN, {}).items()}
+    found: dict[str, Option] = {}
+    for base in reversed(bases):
+        found |= _list_options(base, found)
+    return found
+
+
+def _list_options(base: type, below: Mapping[str, Option]) -> dict[str, Option]:
+    """Return the options in the body of a class; a mixin may assign defaults to those `below` it in the MRO."""
+    assigned = {
+        name: with_default(each, vars(base)[name]) for name, each in below.items() if _assigns(base, name, each)
+    }
+    return assigned | dict(vars(base).get(_OWN, {}))
+
+
+def _assigns(base: type, name: str, declared: Option) -> bool:
+    """Return whether a user's class gives an option a plain value."""
+    is_plain = name in vars(base) and not hasattr(vars(base)[name], "__get__")
+    return is_plain and not declared.is_late and not is_packaged(base)
+
+
+def _find_owner(cls: type, name: str, declared: Option) -> type | None:
+    """Return the class that decides the default of an option."""
+    return next(
+        (base for base in cls.__mro__ if name in vars(base).get(_OWN, ()) or _assigns(base, name, declared)), None
+    )
 
 
 def _collect_options(cls: type) -> None:
-    """Record the options in the body of a class and of its mixins, and leave their defaults as its attributes."""
+    """Record the options in the body of a class and of its plain mixins, and leave their defaults as attributes."""
+    for base in cls.__mro__[1:]:
+        if _OWN not in vars(base) and any(isinstance(value, Option) for value in vars(base).values()):
+            _collect_options(base)
     inherited = _merge_options(cls.__mro__[1:])
     own: dict[str, Option] = {}
-    for name, (base, value) in _list_unrecorded(cls).items():
+    for name, value in list(vars(cls).items()):
         if isinstance(value, Option):
-            own[name] = msgspec.structs.replace(value, owner=base)
-            if value.default is not REQUIRED:
-                setattr(cls, name, value.default)
-            elif base is cls:
+            own[name] = msgspec.structs.replace(value, owner=cls)
+            if value.default is REQUIRED:
                 delattr(cls, name)
+            else:
+                setattr(cls, name, value.default)
         elif name in inherited and not inherited[name].is_late and not hasattr(value, "__get__"):
             own[name] = with_default(inherited[name], value)
     if unknown := [name for name in own if name.startswith("_")]:
         raise DeclarationError(f"{type_name(cls)}.{unknown[0]}", "the name of an option must be public")
     setattr(cls, _OWN, own)
-
-
-def _list_unrecorded(cls: type) -> dict[str, tuple[type, Any]]:
-    """Return the attributes of a class, and those of the user's mixins that no class has recorded as options."""
-    found: dict[str, tuple[type, Any]] = {}
-    seen: set[str] = set()
-    for base in cls.__mro__:
-        seen.update(vars(base).get(_OWN, ()) if base is not cls else ())
-        if base is cls or not is_packaged(base):
-            found |= {name: (base, value) for name, value in vars(base).items() if name not in seen}
-        seen.update(vars(base))
-    return found
 
 
 def _add_constructor(cls: type) -> None:
@@ -324,7 +338,8 @@ def _add_constructor(cls: type) -> None:
 def _warn_of_written_defaults(cls: type, inner: type) -> None:
     """Warn of a value in a user's class that seems to change a default of the constructor of `inner`."""
     for name, parameter in () if is_packaged(cls) else signature_of(inner).parameters.items():
-        value = vars(cls).get(name, parameter.default)
+        above = cls.__mro__[: cls.__mro__.index(inner)]
+        value = next((vars(base)[name] for base in above if name in vars(base) and not is_packaged(base)), None)
         if isinstance(value, Real | str) and isinstance(parameter.default, Real | str) and value != parameter.default:
             cause = f"{inner.__name__}.__init__ has its own default, {parameter.default!r}"
             warn_once(f"{cls.__name__}.{name} = {value!r} is not passed on: {cause}. Give it as an option of the role.")
@@ -338,8 +353,9 @@ def _may_be_dataclass(cls: type) -> bool:
 
 
 def _copy_default(cls: type, name: str, declared: Option) -> Any:
-    value = next((own[name] for base in cls.__mro__ if name in (own := vars(base).get(_OWN, ()))), declared).default
-    return _copy_containers(value, 8)
+    body = vars(_find_owner(cls, name, declared) or object)
+    own = body.get(_OWN, {})
+    return _copy_containers(own[name].default if name in own else body.get(name, declared.default), 8)
 
 
 def _copy_containers(value: Any, levels: int) -> Any:

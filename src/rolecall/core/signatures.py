@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from rolecall.core.annotations import bind_type_variables, function_hints, signature_of, type_name
+from rolecall.core.annotations import function_hints, list_type_arguments, signature_of, substitute, type_name
 from rolecall.core.errors import DeclarationError, WrongArgument
 from rolecall.core.python_internals import is_protocol
 from rolecall.core.randomness import is_packaged
@@ -31,7 +31,7 @@ class Signature:
     """What a handler takes and returns, without `self`.
 
     A parameter without an annotation is decoded as that of the same name in the channel that is `overridden`, if that
-    holds structs, which would otherwise arrive from other nodes as dicts.
+    holds structs, which would otherwise arrive from other nodes as dicts. The same goes for a type variable.
     """
 
     def __init__(
@@ -46,7 +46,9 @@ class Signature:
                 hint="Import or define it where the class is, and not under `if TYPE_CHECKING:`",
             ) from error
         if not is_packaged(function):
-            hints = bind_type_variables(hints, function, owner)
+            given = list_type_arguments(function, owner).items()
+            bound = {name: typing.Optional[each] for name, each in given if _holds_structs(each)}  # noqa: UP045
+            hints = {name: substitute(hint, bound) for name, hint in hints.items()}
         self.channel = channel
         below = () if overridden is None else overridden.parameters
         inherited = {each.name: typing.Optional[each.hint] for each in below if _holds_structs(each.hint)}  # noqa: UP045

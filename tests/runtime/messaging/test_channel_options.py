@@ -134,8 +134,8 @@ class Follower(rc.Role):
         self.log(took_s=anyio.current_time() - began_s)
 
 
-def follow(**options):
-    history = rc.run_sync(make_app(Reporter, rc.RoleSpec(Follower, options), "cable"), engine="sim", seed=1)
+def follow(network="cable", **options):
+    history = rc.run_sync(make_app(Reporter, rc.RoleSpec(Follower, options), network), engine="sim", seed=1)
     return [each.values["seen"] for each in history.metrics if "seen" in each.values], history.last("took_s")
 
 
@@ -144,6 +144,10 @@ def test_large_reports_on_a_slow_line_give_way_to_the_newest():
     assert (seen[0], seen[-1], seen == sorted(seen)) == (0, 199, True)
     assert took_s < 30
     assert follow(reads=False)[1] < 10
+
+
+def test_a_burst_of_large_reports_arrives_whole_on_a_fast_line():
+    assert follow(None, size=30_000, pause_s=0.0)[0] == list(range(200))
 
 
 @pytest.mark.parametrize(("size", "pause_s"), [(1, 0.0), (2_000, 0.0), (100_000, 4.0)])

@@ -261,7 +261,8 @@ class ManagementRole(Role):
             used.update(target.alias for target in targets if target is not None and target.alias is not None)
         if relationship in used:
             return []
-        return [f"it has no relationship {relationship!r}, so this has no effect yet.{nearest(relationship, used)}"]
+        subject = "it has no" if len(instances) == 1 else "none of its roles uses a"
+        return [f"{subject} relationship {relationship!r}, so this has no effect yet.{nearest(relationship, used)}"]
 
     def _guard(self, role: RoleId | None, relationship: str, how: How) -> None:
         """Raise where there is no such role, or the node would lose those who manage it."""

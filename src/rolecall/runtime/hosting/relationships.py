@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from contextlib import suppress
 from typing import Any, TypeAlias
 
 from rolecall.core.channels import ChannelOptions
@@ -256,11 +255,11 @@ class Relations:
         return any(matches(pattern, role) for pattern in self._patterns(relationship))
 
     def list_patterns(self, relationship: str) -> tuple[str, ...] | None:
-        """Return whom a relationship names, also by an alias or by implication; None if the role has no such one."""
+        """Return the targets of a relationship, also if it is an alias or implied; None if the role lacks it."""
         node = self._instance.node
         is_required = any(each.name == relationship and not each.optional for each in self._declared.values())
         if is_required or node.target(node.local_name(self._instance.id), relationship) is not None:
-            with suppress(RelationshipError):
+            with contextlib.suppress(RelationshipError):
                 return self._patterns(relationship)
         return None
 

@@ -269,7 +269,7 @@ class PeerRequestServer:
         self._send(f.CancelledFrame(number))
 
     def credit(self, number: int, count: int) -> None:
-        """Let the writer of a stream, or the reports of a task, go on."""
+        """Allow more items of a stream, or more reports of a task."""
         invocation = self._requests.get(number)
         if isinstance(invocation, Invocation) and isinstance(invocation.items, RemoteItems):
             invocation.items.grant(count)
@@ -343,7 +343,7 @@ class PeerRequestServer:
             invocation.items = RemoteItems(window, partial(self._item, number, mailbox, invocation.caller), when_room)
         else:
             send = partial(self._send_report, number, mailbox, invocation.caller)
-            invocation.reports = RemoteReports(window, partial(self._encode_report, mailbox), send)
+            invocation.reports = RemoteReports(mailbox.label, window, partial(self._encode_report, mailbox), send)
 
     def finished(self, number: int, mailbox: Mailbox, result: Any) -> None:
         """Answer with the result of a handler."""

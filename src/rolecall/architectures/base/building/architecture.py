@@ -273,11 +273,14 @@ class Build:
         text = "%s: %s= does not set %s.%s, since it is not a keyword of the %s. Set it in a RoleSpec%s."
         for kind in filter(self.given.get, ROLE_KINDS):
             class_ = self.role_class(kind)
-            others = self.defaults.keys() - self._list_routed(kind) - set(getattr(self.given[kind], "options", ()))
+            others = self.defaults.keys() - self._list_routed(kind) - self._get_configured(kind).keys()
             for name in constructor_options(class_):
                 if name in others and (self.is_changed(name) or name in list_own_defaults(class_)):
                     other = "" if is_packaged(class_) else ", or rename the option"
                     logger.warning(text, self.name, name, class_.__name__, name, kind, other)
+
+    def _get_configured(self, kind: str) -> dict[str, Any]:
+        return given.options if isinstance(given := self.given[kind], rc.RoleSpec) else {}
 
     def _list_routed(self, kind: str) -> set[str]:
         tested = ["test_every"] if kind == "coordinator" else []  # see `_with_test_every`
@@ -296,7 +299,7 @@ class Build:
 
     def _route_to_own_role(self, kind: str, others: Mapping[str, Any]) -> dict[str, Any]:
         packaged = {name for role in self.architecture.roles.values() for name in constructor_options(role)}
-        configured = getattr(self.given[kind], "options", {})
+        configured = self._get_configured(kind)
         values: dict[str, Any] = {}
         for name, each in constructor_options(self.role_class(kind)).items():
             if name in packaged or name in self.defaults:
