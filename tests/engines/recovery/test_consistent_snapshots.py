@@ -115,3 +115,75 @@ def test_a_time_limit_says_if_no_routine_has_passed_a_safe_point(tmp_path, caplo
     app = rc.replace(make_called(until=rc.config.StopAfter(3)), "a/boss", Waiting)
     rc.run_sync(app, engine="sim", checkpoints=tmp_path)
     assert "none was saved, since no routine has passed a safe point" in caplog.text
+
+
+class Store(rc.Role):
+    state = rc.State(Sum)
+    inputs = rc.Inbox(int)
+    has_loop: bool = rc.option(False, "whether its main routine tidies up")
+
+    async def main(self) -> None:
+        if self.has_loop:
+            await self.safe_point()
+            await anyio.sleep(100)
+
+    @rc.task(resumable=True)
+    async def tidy(self, how: str) -> None:
+        queue = asyncio.Queue()
+        while True:
+            await self.safe_point()
+            await (self.inputs.take() if how == "inbox" else queue.get() if how == "queue" else anyio.sleep(600))
+
+    @rc.service
+    async def add(self) -> None:
+        self.state.n += 1
+
+
+class Feeder(rc.Role):
+    state = rc.State(Sum)
+    store: Store = rc.one()
+    how: str = rc.option("", "how the store's task waits")
+
+    async def main(self) -> None:
+        if self.how:
+            await self.store.tidy.start(self.how)
+        while self.state.n < 60:
+            await self.safe_point()
+            await anyio.sleep(1)
+            if self.state.n < 30:
+                await self.store.add()
+            if self.how == "inbox":
+                await self.store.inputs.put(1)
+            self.state.n += 1
+        self.log(ended=1)
+
+
+def make_store(how, **options):
+    there = {"store": rc.RoleSpec(Store, {"has_loop": not how}), "other": rc.RoleSpec(Looper, {"step_s": 1.0})}
+    roles = {"a": {"feeder": rc.RoleSpec(Feeder, {"how": how})}, "b": there if not how else {"store": there["store"]}}
+    return make_app(roles, relationships={"a": {"store": "b/store"}}, **options)
+
+
+@pytest.mark.parametrize("how", ["", "sleep"])
+def test_a_role_that_serves_during_a_long_step_keeps_those_changes_in_a_restart(how):
+    assert crash(make_store(how), 45).states["b/store"].n == 30  # more than 10 s after the last change
+
+
+@pytest.mark.parametrize(("how", "delay_s"), [("inbox", 1), ("queue", 1), ("sleep", 11)])
+def test_a_task_that_waits_neither_stalls_checkpoints_nor_makes_them_stale(how, delay_s, tmp_path):
+    options = {"engine": "sim", "checkpoints": tmp_path, "checkpoint_every": 5, "resume": "last"}
+    rc.run_sync(rc.with_policy(make_store(how, until=rc.config.StopAfter(25)), "rerun"), **options)
+    assert rc.run_sync(make_store(how), **options).states["b/store"].n == 30
+    options |= {"checkpoints": tmp_path / "whole"}
+    assert rc.run_sync(make_store(how), **options).metrics[-1].time_s < 60 + delay_s
+
+
+def test_a_stop_ends_the_wait_for_a_long_round_at_a_time_limit(tmp_path):
+    async def main():
+        stop, began_s = asyncio.Event(), anyio.current_time()
+        asyncio.get_running_loop().call_later(1305, stop.set)
+        app = make_app({"a": {"r": rc.RoleSpec(Looper, {"step_s": 600.0})}}, until=rc.config.StopAfter(1300))
+        await rc.run(app, checkpoints=tmp_path, stop=stop)
+        return anyio.current_time() - began_s
+
+    assert rc.simulate(main, seed=1) < 1330

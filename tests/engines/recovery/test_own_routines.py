@@ -283,6 +283,14 @@ class Relay(rc.Role):
         await (anyio.sleep(1000) if hangs else self.stepper.step(False))
 
     @rc.service
+    async def submit(self) -> None:
+        self.submitted = asyncio.ensure_future(self.stepper.step(False))
+
+    @rc.service(concurrent=True)
+    async def collect(self, hangs: bool) -> None:
+        await self.submitted
+
+    @rc.service
     async def queued(self, hangs: bool) -> None:
         await self.stepper.step(False)
 
@@ -299,6 +307,8 @@ class Caller(rc.Role):
 
     async def main(self) -> None:
         await self.safe_point()
+        if self.channel == "collect":
+            await self.relay.submit()
         await getattr(self.stepper if self.channel == "step" else self.relay, self.channel)(self.id.home == "second")
 
 
@@ -319,6 +329,10 @@ def test_a_healthy_call_does_not_hide_a_hung_call_of_the_same_channel(channel, c
 @pytest.mark.parametrize("channel", ["queued", "locked"])
 def test_a_call_that_waits_its_turn_behind_a_healthy_one_does_not_hang(channel):
     assert simulate(make_callers(channel)).states["stepper/r"].n == 60
+
+
+def test_a_service_may_await_a_healthy_call_that_another_has_made():
+    assert simulate(make_callers("collect")).states["stepper/r"].n >= 58
 
 
 def test_a_routine_hangs_if_it_waits_for_a_message_that_no_other_can_send():

@@ -21,7 +21,7 @@ from rolecall.engines.conductor.attendance import can_catch_up
 from rolecall.engines.conductor.final_states import CallAll, collect_best, whole_best
 from rolecall.engines.conductor.model_role import started_roles
 from rolecall.engines.conductor.private_sites import choose_model_role, collect_snapshots
-from rolecall.engines.conductor.run_state import DRAIN_S, RunState
+from rolecall.engines.conductor.run_state import DRAIN_S, RunState, run_until
 from rolecall.engines.handle import IN_CONDUCTOR_POD
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import HeldModel, StateSummary, params_of, round_of
@@ -370,7 +370,11 @@ class Checkpointer:
             await self._hold_at(done)
             if self._run.routines:
                 await self._call(Agent.end_pauses)
-            with anyio.move_on_after(self._run.last_round_s or await self._estimate_last_round()) as scope:
+            if overtime_s := await self._estimate_overtime():
+                self._run.log("info", "checkpoints", "the time limit has passed; waiting for the end of the round")
+                with anyio.move_on_after(overtime_s):
+                    await run_until(self._all_wait, self._run.stop, self._run.failed)
+            with anyio.move_on_after(self._run.last_round_s or DRAIN_S) as scope:
                 await self._all_wait()
             if self._written is not None:  # what a checkpoint must include depends on what has been saved before
                 await self._written.wait()
@@ -388,13 +392,13 @@ class Checkpointer:
             if self._run.is_asynchronous and self._run.routines and self._run.disruption is None:
                 await self._save_between_rounds()
 
-    async def _estimate_last_round(self) -> float:
-        """Return how long the last checkpoint waits for the round. A stop is urgent, but a time limit is not."""
+    async def _estimate_overtime(self) -> float:
+        """Return how much longer than a stop a time limit waits for the end of the round."""
         if self._run.stopped or not self._run.routines or self._is_asynchronous:
-            return DRAIN_S
+            return 0.0
         answers, _ = await self._call(Agent.routine_times)
         rounds_s: list[float] = [times.longest_s for answer in answers.values() for times in answer.values()]
-        return max(DRAIN_S, 1.5 * max(rounds_s, default=0.0))
+        return max(0.0, 1.5 * max(rounds_s, default=0.0) - DRAIN_S)
 
     async def _save_between_rounds(self) -> None:
         """Save asynchronous roles again once each has ended its round; a slow one must not delay the first save."""

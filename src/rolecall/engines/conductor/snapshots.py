@@ -9,10 +9,10 @@ from typing import Final
 
 import anyio
 
-from rolecall.app.structure import calls
+from rolecall.app.structure import Relationships, calls
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import RoleLost
-from rolecall.core.ids import RoleId
+from rolecall.core.ids import RoleId, matches
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.final_states import collect_best
 from rolecall.engines.conductor.membership import Membership
@@ -21,6 +21,8 @@ from rolecall.engines.conductor.private_sites import collect_snapshots
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import TypedValue
+from rolecall.engines.node.restarting import RoutineTimes
+from rolecall.engines.node.task_steps import STALE_S
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.runtime.hosting.waits import list_some
 
@@ -126,6 +128,7 @@ class SnapshotKeeper:
             await self._wait_for(others)
         if own is None:
             return node in self._members.nodes
+        unsettled = await self._list_unsettled(node, routine, is_start_call)
         holders = [RoleId(self._run.app.model or role)] if is_start_call else []
         if (predicted := self._model_role) is not None and predicted in own and predicted not in holders:
             holders.append(predicted)
@@ -136,7 +139,7 @@ class SnapshotKeeper:
             return False
         for task in others:
             own |= _result_of(task)
-        own = self._drop_unsettled(own, routine, is_start_call)
+        own = {each: saved for each, saved in own.items() if each == role or each not in unsettled}
         self._saved |= own
         if self._checkpointer is not None and is_start_call:
             self._checkpointer.restart_snapshots |= {each: saved for each, saved in own.items() if saved}
@@ -152,16 +155,29 @@ class SnapshotKeeper:
         self._run.repeats.commit(own)
         return True
 
-    def _drop_unsettled(self, found: _Saved, routine: str, is_start_call: bool) -> _Saved:
-        """Return snapshots without those of roles that another routine saves, which may be within its round."""
-        role, unsettled = routine.rpartition(".")[0], set[str]()
-        mains = (f"{each}.main" for each in found.keys() & self._places.mains.keys())
-        for other in (*mains, *(call.call for call in self._calls)):
-            if other != routine and other in self._covered_by and self._goes_on(other):
-                unsettled.add(other.rpartition(".")[0])
-                if not is_start_call and not other.endswith(".main"):
-                    unsettled |= self._covered_by[other] - self._places.mains.keys()
-        return {each: saved for each, saved in found.items() if each == role or each not in unsettled}
+    async def _list_unsettled(self, node: str, routine: str, is_start_call: bool) -> set[RoleId]:
+        """Return the roles of a node that another routine saves at its own safe points, and may be changing now."""
+        here, found = self._places.roles.get(node, ()), set[RoleId]()
+        others = [f"{role}.main" for role in here] + [call.call for call in self._calls if call.role in here]
+        others = [each for each in others if each != routine and each in self._covered_by and self._goes_on(each)]
+        times: dict[str, RoutineTimes] = {}
+        if any(each.endswith(".main") for each in others):
+            times = (await self._members.call(Agent.routine_times, nodes=[node]))[0].get(node, {})
+        for other in others:
+            role = RoleId(other.rpartition(".")[0])
+            if not other.endswith(".main"):
+                found |= {role} if is_start_call else {role, *self._list_related(role, here)}
+            elif other in times and not (times[other].has_served and times[other].idle_s > STALE_S):
+                found.add(role)
+        return found
+
+    def _list_related(self, role: RoleId, roles: Iterable[RoleId]) -> list[RoleId]:
+        """Return those of some roles that have no main routine and are in a relationship of a role."""
+        configured = Relationships(self._run.app).resolved(role)
+        declared = (each.name for each in declarations(self._run.roles[role].role_class).relationships.values())
+        patterns = [f"{role.home}/{name}" for name in declared if name not in configured]
+        patterns += [pattern for target in configured.values() for pattern in target.patterns]
+        return [each for each in roles if each not in self._places.mains and any(matches(p, each) for p in patterns)]
 
     @cached_property
     def _model_role(self) -> RoleId | None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from math import inf
 
+from msgspec.structs import replace
+
 from rolecall.core.ids import RoleId
 from rolecall.engines.node.activity import NodeActivity
 from rolecall.runtime.hosting.waits import RoleWait, name_call
@@ -28,7 +30,10 @@ class WaitGraph:
         self._calls = {role: calls for each in found for role, calls in each.calls.items()}
         self.advancing = {work for work, seconds in self._idle_s.items() if seconds < limit_s}
         self.served: set[str] = set()
-        members = [(wait, who) for each in found for wait in each.waits for who in wait.members]
+        waits = [wait for each in found for wait in each.waits]
+        adopted = [replace(wait, work=call) for wait in waits for call in self._list_adopting(wait)]
+        self.waiting |= {wait.work: wait.kind for wait in adopted}
+        members = [(wait, who) for wait in (*waits, *adopted) for who in wait.members]
         busy = set(map(find_role, self.advancing))
         while True:
             fine = self.advancing | self.served
@@ -46,6 +51,13 @@ class WaitGraph:
             if wait.kind != "call" or (who not in busy and wait.work in self.waiting) or self._has_begun(wait, who)
         ]
         self.calling = self.served | {wait.work for wait, _ in self._stalled}
+
+    def _list_adopting(self, wait: RoleWait) -> list[str]:
+        """Return the calls that may await a background task of their role, for which its creator does not wait."""
+        calls = self._calls.get(wait.role, {})
+        if wait.work in self.waiting or wait.work in calls:
+            return []
+        return [call for call in calls if " " in call and call not in self.waiting]  # a start call names no caller
 
     def _has_begun(self, wait: RoleWait, who: RoleId) -> bool:
         """Return whether the awaited call has passed a safe point, and so is expected to pass more."""

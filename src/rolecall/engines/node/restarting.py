@@ -15,7 +15,7 @@ from rolecall.core.context import CURRENT
 from rolecall.core.errors import RoleLost
 from rolecall.core.records import Status
 from rolecall.engines.node.reports import DeployRequest
-from rolecall.engines.node.task_steps import TaskSteps
+from rolecall.engines.node.task_steps import TaskSteps, count_handled
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance, RoleSnapshot
 from rolecall.runtime.hosting.waits import name_work
@@ -25,10 +25,14 @@ CANCEL_S: Final = 1.0
 
 
 class RoutineTimes(msgspec.Struct, frozen=True):
-    """The seconds since a routine passed its last safe point, and those of its longest round."""
+    """The seconds since a routine passed its last safe point, and those of its longest round.
+
+    `has_served` says whether its role has handled a message since that safe point.
+    """
 
     idle_s: float
     longest_s: float
+    has_served: bool = False
 
 
 class _Progress(msgspec.Struct):
@@ -36,6 +40,7 @@ class _Progress(msgspec.Struct):
     passed_s: float
     longest_s: float = 0.0
     rounds: int = 0
+    handled: int = 0
 
     def end_round(self) -> None:
         now_s = anyio.current_time()
@@ -106,6 +111,7 @@ class RoutineProgress:
             instance.check_fast_forward(routine)
         progress.end_round()
         if self._snapshot_every is not None and progress.rounds % self._snapshot_every == 0:
+            progress.handled = count_handled(instance)
             gate = self._node.gate
             try:
                 await self._request_snapshots(routine, 0 if gate is None else gate.begun.get(routine, 0))
@@ -136,7 +142,10 @@ class RoutineProgress:
             is_held = progress.instance.id in self._node.waits.excused or (gate is not None and routine in gate.waiting)
             if is_held or progress.instance.status is not Status.READY:
                 progress.passed_s = now_s
-        return {name: RoutineTimes(now_s - each.passed_s, each.longest_s) for name, each in self._progress.items()}
+        return {
+            name: RoutineTimes(now_s - each.passed_s, each.longest_s, count_handled(each.instance) != each.handled)
+            for name, each in self._progress.items()
+        }
 
 
 async def start_together(instances: list[RoleInstance]) -> None:
