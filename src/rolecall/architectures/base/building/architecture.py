@@ -279,7 +279,7 @@ class Build:
                     other = "" if is_packaged(class_) else ", or rename the option"
                     logger.warning(text, self.name, name, class_.__name__, name, kind, other)
 
-    def _get_configured(self, kind: str) -> dict[str, Any]:
+    def _get_configured(self, kind: str) -> Mapping[str, Any]:
         return given.options if isinstance(given := self.given[kind], rc.RoleSpec) else {}
 
     def _list_routed(self, kind: str) -> set[str]:
