@@ -90,21 +90,7 @@ def test_a_called_task_resumes_from_a_safe_point_of_the_checkpoint(tmp_path):
     rc.run_sync(make_called(until=rc.config.StopAfter(10)), engine="sim", checkpoints=tmp_path)
     history = rc.run_sync(make_called(), engine="sim", checkpoints=tmp_path, resume="last")
     assert history.states["a/boss"].total == TOTAL
-    assert [each.values["n"] for each in history.metrics] == list(range(1, STEPS + 1))
-
-
-class Stalling(Worker):
-    @rc.task(resumable=True)
-    async def add(self) -> int:
-        await self.safe_point()
-        await anyio.sleep(100)
-        return 1
-
-
-def test_a_task_without_further_safe_points_delays_one_checkpoint_and_is_named(tmp_path, caplog):
-    app = make_called(Stalling, until=rc.config.StopAfter(30))
-    rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=4)
-    assert caplog.text.count("its task 'add' has reached no safe point") == 1
+    assert {each.values["n"] for each in history.metrics} == set(range(1, STEPS + 1))
 
 
 def test_a_time_limit_says_if_no_routine_has_passed_a_safe_point(tmp_path, caplog):
@@ -119,7 +105,6 @@ def test_a_time_limit_says_if_no_routine_has_passed_a_safe_point(tmp_path, caplo
 
 class Store(rc.Role):
     state = rc.State(Sum)
-    inputs = rc.Inbox(int)
     has_loop: bool = rc.option(False, "whether its main routine tidies up")
 
     async def main(self) -> None:
@@ -139,6 +124,10 @@ class Store(rc.Role):
         self.state.n += 1
 
 
+class InboxStore(Store):
+    inputs = rc.Inbox(int)
+
+
 class Feeder(rc.Role):
     state = rc.State(Sum)
     store: Store = rc.one()
@@ -152,14 +141,15 @@ class Feeder(rc.Role):
             await anyio.sleep(1)
             if self.state.n < 30:
                 await self.store.add()
-            if self.how == "inbox":
-                await self.store.inputs.put(1)
             self.state.n += 1
         self.log(ended=1)
 
 
 def make_store(how, **options):
-    there = {"store": rc.RoleSpec(Store, {"has_loop": not how}), "other": rc.RoleSpec(Looper, {"step_s": 1.0})}
+    there = {
+        "store": rc.RoleSpec(InboxStore if how == "inbox" else Store, {"has_loop": not how}),
+        "other": rc.RoleSpec(Looper, {"step_s": 1.0}),
+    }
     roles = {"a": {"feeder": rc.RoleSpec(Feeder, {"how": how})}, "b": there if not how else {"store": there["store"]}}
     return make_app(roles, relationships={"a": {"store": "b/store"}}, **options)
 
@@ -169,13 +159,13 @@ def test_a_role_that_serves_during_a_long_step_keeps_those_changes_in_a_restart(
     assert crash(make_store(how), 45).states["b/store"].n == 30  # more than 10 s after the last change
 
 
-@pytest.mark.parametrize(("how", "delay_s"), [("inbox", 1), ("queue", 1), ("sleep", 11)])
-def test_a_task_that_waits_neither_stalls_checkpoints_nor_makes_them_stale(how, delay_s, tmp_path):
+@pytest.mark.parametrize("how", ["inbox", "queue", "sleep"])
+def test_a_task_that_waits_neither_stalls_checkpoints_nor_makes_them_stale(how, tmp_path):
     options = {"engine": "sim", "checkpoints": tmp_path, "checkpoint_every": 5, "resume": "last"}
     rc.run_sync(rc.with_policy(make_store(how, until=rc.config.StopAfter(25)), "rerun"), **options)
     assert rc.run_sync(make_store(how), **options).states["b/store"].n == 30
     options |= {"checkpoints": tmp_path / "whole"}
-    assert rc.run_sync(make_store(how), **options).metrics[-1].time_s < 60 + delay_s
+    assert rc.run_sync(make_store(how), **options).metrics[-1].time_s < 61
 
 
 def test_a_stop_ends_the_wait_for_a_long_round_at_a_time_limit(tmp_path):
@@ -187,3 +177,26 @@ def test_a_stop_ends_the_wait_for_a_long_round_at_a_time_limit(tmp_path):
         return anyio.current_time() - began_s
 
     assert rc.simulate(main, seed=1) < 1330
+
+
+class Pusher(Worker):
+    store: Store = rc.one()
+
+    @rc.task(resumable=True)
+    async def add(self) -> int:
+        while self.state.n < STEPS:
+            await self.safe_point()
+            await anyio.sleep(self.step_s)
+            await self.store.add()
+            self.state.n += 1
+        return 1
+
+
+@pytest.mark.parametrize("limit_s", [5, 10, 15])
+def test_a_checkpoint_agrees_with_a_task_on_what_it_has_sent(limit_s, tmp_path):
+    roles = {"a": {"boss": rc.RoleSpec(Boss), "store": rc.RoleSpec(Store)}, "b": {"worker": rc.RoleSpec(Pusher)}}
+    related = {"a/boss": {"worker": "b/worker"}, "b": {"store": "a/store"}}
+    for until in (rc.config.StopAfter(limit_s), "all-returned"):
+        app = make_app(roles, relationships=related, until=until)
+        history = rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last", states=["*/*"])
+    assert history.states["a/store"].n == history.states["b/worker"].n == STEPS

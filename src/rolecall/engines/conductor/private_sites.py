@@ -25,11 +25,10 @@ async def collect_snapshots(
     held: Iterable[TypedValue | None] = (),
 ) -> _Snapshots:
     """Return the snapshots of some nodes or of all, and the errors; `held` are earlier ones that are still needed."""
-    is_fresh = purpose == "checkpoint"
     if not places.targets.private:
-        return await call(Agent.snapshots, None, None, is_fresh, nodes=nodes)
+        return await call(Agent.snapshots, nodes=nodes)
     needed = list_keys(held) | (set() if run.checkpoints is None else run.checkpoints.list_site_keys())
-    return await call(Agent.snapshots, None, KeepRequest(places.run_id, purpose, sorted(needed)), is_fresh, nodes=nodes)
+    return await call(Agent.snapshots, None, KeepRequest(places.run_id, purpose, sorted(needed)), nodes=nodes)
 
 
 def choose_model_role(

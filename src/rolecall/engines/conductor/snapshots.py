@@ -22,7 +22,6 @@ from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.node.restarting import RoutineTimes
-from rolecall.engines.node.task_steps import STALE_S
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.runtime.hosting.waits import list_some
 
@@ -167,7 +166,7 @@ class SnapshotKeeper:
             role = RoleId(other.rpartition(".")[0])
             if not other.endswith(".main"):
                 found |= {role} if is_start_call else {role, *self._list_related(role, here)}
-            elif other in times and not (times[other].has_served and times[other].idle_s > STALE_S):
+            elif other in times and not (times[other].has_served and times[other].idle_s > PERIOD_S):
                 found.add(role)
         return found
 
@@ -208,13 +207,14 @@ class SnapshotKeeper:
 
     async def run(self) -> None:
         """Take snapshots from time to time of the nodes that no safe point of a running routine covers."""
-        goes_on = self._goes_on
         try:
             while True:
                 await anyio.sleep(PERIOD_S)
-                self._covered_by = {routine: roles for routine, roles in self._covered_by.items() if goes_on(routine)}
+                self._covered_by = {
+                    routine: roles for routine, roles in self._covered_by.items() if self._goes_on(routine)
+                }
                 self._covered = set[RoleId]().union(*self._covered_by.values())
-                started = [call for call in self._calls if goes_on(call.call)]
+                started = [call for call in self._calls if self._goes_on(call.call)]
                 anew = {RoleId(call.role) for call in started if not self._is_resumable(call.role, call.channel)}
                 asked = {node for nodes in self._asked.values() for node in nodes}
                 due = (

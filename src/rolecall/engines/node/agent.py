@@ -546,15 +546,12 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
 
     @service(allow="manager", concurrent=True)
     async def snapshots(
-        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None, is_fresh: bool = False
+        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None
     ) -> dict[RoleId, TypedValue]:
         """Return the snapshots of some roles or of all, except empty ones, once the conductor has all records.
 
-        A private node keeps them as `keep` says, and returns references. A role that runs a resumable task for another
-        is saved as it was at a safe point of that task: the next one if `is_fresh`, else an earlier one.
+        A private node keeps them as `keep` says, and returns references.
         """
-        if is_fresh:
-            await self._states.steps.refresh(roles)
         found = await self._take_snapshots(roles, keep)
         await self._all_reported()
         return found

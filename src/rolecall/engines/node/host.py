@@ -325,10 +325,8 @@ class HostedAgent(Agent):
 
     @service(allow="manager", concurrent=True)
     async def snapshots(
-        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None, is_fresh: bool = False
+        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None
     ) -> dict[RoleId, TypedValue]:
-        if is_fresh:
-            await self._states.steps.refresh(roles)
         return self._states.take_snapshots(roles)  # `call_nodes` waits for the records
 
     async def _report_activation(self, instance: RoleInstance, error: Exception | None) -> None:

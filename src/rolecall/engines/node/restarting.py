@@ -15,7 +15,7 @@ from rolecall.core.context import CURRENT
 from rolecall.core.errors import RoleLost
 from rolecall.core.records import Status
 from rolecall.engines.node.reports import DeployRequest
-from rolecall.engines.node.task_steps import TaskSteps, count_handled
+from rolecall.engines.node.task_steps import TaskSteps, count_handled, takes_messages
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance, RoleSnapshot
 from rolecall.runtime.hosting.waits import name_work
@@ -27,7 +27,7 @@ CANCEL_S: Final = 1.0
 class RoutineTimes(msgspec.Struct, frozen=True):
     """The seconds since a routine passed its last safe point, and those of its longest round.
 
-    `has_served` says whether its role has handled a message since that safe point.
+    `has_served` says whether its role may have handled a message since that safe point.
     """
 
     idle_s: float
@@ -41,6 +41,10 @@ class _Progress(msgspec.Struct):
     longest_s: float = 0.0
     rounds: int = 0
     handled: int = 0
+
+    @property
+    def has_served(self) -> bool:
+        return takes_messages(self.instance) or count_handled(self.instance) != self.handled
 
     def end_round(self) -> None:
         now_s = anyio.current_time()
@@ -104,8 +108,7 @@ class RoutineProgress:
         progress = self._progress.get(routine)
         if progress is None or progress.instance is not instance:
             if routine != f"{instance.id}.main" and routine not in self._start_calls:
-                if not instance.main_goes_on and not any(call.label in self._start_calls for call in instance.running):
-                    self._steps.pass_safe_point(instance, restarts=self._snapshot_every is not None)
+                self._steps.pass_safe_point(instance)
                 return
             progress = self._progress[routine] = _Progress(instance, anyio.current_time())
             instance.check_fast_forward(routine)
@@ -143,7 +146,7 @@ class RoutineProgress:
             if is_held or progress.instance.status is not Status.READY:
                 progress.passed_s = now_s
         return {
-            name: RoutineTimes(now_s - each.passed_s, each.longest_s, count_handled(each.instance) != each.handled)
+            name: RoutineTimes(now_s - each.passed_s, each.longest_s, each.has_served)
             for name, each in self._progress.items()
         }
 

@@ -10,7 +10,6 @@ import asyncio
 import gc
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import takewhile
 from math import inf
 from types import AsyncGeneratorType, FrameType, MethodType
 from typing import Any, Final
@@ -109,15 +108,6 @@ def is_passive(task: asyncio.Task[Any]) -> bool:
         return True
     module = str(frames[-1].f_globals.get("__name__")) if frames else ""
     return module.startswith(("asyncio.", "anyio.")) and frames[-1].f_code.co_name in _WAITS_FOR_TASKS
-
-
-def awaits_input(task: asyncio.Task[Any] | None) -> bool:
-    """Return whether the user's code in a task waits for a message, a queue, an event or a lock."""
-    modules = [str(frame.f_globals.get("__name__")) for frame in (() if task is None else _list_frames(task))]
-    called = [*takewhile(lambda module: module.startswith(_LIBRARIES), reversed(modules))]
-    if called and called[-1].startswith("rolecall."):
-        return called[-1] == "rolecall.runtime.messaging.topics"
-    return bool(called) and called[0] in ("asyncio.locks", "asyncio.queues")
 
 
 def _list_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:

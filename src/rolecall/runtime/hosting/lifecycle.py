@@ -72,6 +72,7 @@ class RoleLifecycle(ABC):
         "role",
         "saves_elements",
         "seed",
+        "sent",
         "since_s",
         "status",
         "takes_work",
@@ -106,6 +107,8 @@ class RoleLifecycle(ABC):
         self.takes_work = False
         self.draining = self.leaving = False
         self.saves_elements = True
+        self.sent = 0
+        """How many times the role has called, put or emitted."""
         self.is_dismissed = False
         """Whether the role alone has been asked to end, by itself or by a manager."""
         self.is_light = False

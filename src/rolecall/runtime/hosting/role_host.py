@@ -485,6 +485,7 @@ class RoleInstance(ElementOwner):
         inbox = declarations(self.relations.role_class(attribute)).inboxes[name]
         lost: list[RolecallError] = []
         waiting = []
+        self.sent += 1
         for role in ids:
             try:
                 waiting.append(self.node.directory.inbox(role, inbox).offer(self.id, item))

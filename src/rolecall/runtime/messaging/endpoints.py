@@ -86,6 +86,7 @@ def request(
     if invocation.bytes and target.role != host.id:
         warn_of_gradients((*args, *kwargs.values()), "An argument", target.name)
     target.submit(invocation)
+    host.sent += 1
     if node.tracer is not None:
         node.tracer.count_passed(host.id, target.role, invocation.bytes)
     if shared is not None and checker is None and invocation.segments:
@@ -368,6 +369,7 @@ class InboxProxy(InboxEnd[T], Generic[T]):
 
     async def put(self, item: T, /) -> None:
         self._host.stop_if_replaced()
+        self._host.sent += 1
         target = self._host.node.directory.inbox(self._role, self._inbox)
         if (admission := target.offer(self._host.id, item)) is not None:
             await admitted([admission])

@@ -69,6 +69,7 @@ class RoleServices(Protocol):
     takes_work: bool
     draining: bool
     node_lost: bool
+    sent: int
 
     @property
     def node(self) -> NodeServices:

@@ -223,6 +223,7 @@ class LocalTopic(TopicEnd[T], Generic[T]):
 
     async def emit(self, item: T, /) -> None:
         self._instance.stop_if_replaced()
+        self._instance.sent += 1
         if not fits(item, self._accepted):
             where = f"{self._instance.id}.{self.name}: event"
             raise errors.WrongType(where, type_name(self._topic.type), type_name(type(item)))
