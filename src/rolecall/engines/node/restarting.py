@@ -104,7 +104,8 @@ class RoutineProgress:
         return {work: anyio.current_time() - passed_s for work, passed_s in self._passed_s.items()}
 
     async def _reach_safe_point(self, instance: Any, routine: str) -> None:
-        self._passed_s[name_work(instance.id, CURRENT.get())] = anyio.current_time()
+        if self._node.watches_waits:
+            self._passed_s[name_work(instance.id, CURRENT.get())] = anyio.current_time()
         progress = self._progress.get(routine)
         if progress is None or progress.instance is not instance:
             if routine != f"{instance.id}.main" and routine not in self._start_calls:
