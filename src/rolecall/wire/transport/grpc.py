@@ -214,7 +214,10 @@ class Listener:
     async def close(self) -> None:
         """Listen no more, and end all connections."""
         if self._plain is not None:
-            self._plain.close()
+            try:
+                await _finish_accepting(self._plain)
+            finally:
+                self._plain.close()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -336,6 +339,15 @@ class Listener:
         timer = self._protocols.pop(protocol, None)
         if timer is not None:
             timer.cancel()
+
+
+async def _finish_accepting(server: asyncio.Server) -> None:
+    """Accept no more, and let the accepted connections get their protocols: a closed server would leave them open."""
+    if isinstance(loop := asyncio.get_running_loop(), asyncio.SelectorEventLoop):
+        for each in server.sockets:
+            loop.remove_reader(each.fileno())
+        for _ in range(2):  # one iteration creates the transport, and the next calls `connection_made`
+            await asyncio.sleep(0)
 
 
 async def _listening(host: str, port: int) -> socket.socket:

@@ -1,0 +1,31 @@
+"""A listener that closes leaves no connection open."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import socket
+from contextlib import suppress
+
+import pytest
+
+from rolecall.wire.transport.grpc import Listener
+
+
+@pytest.mark.parametrize("iterations", range(6))
+def test_a_connection_that_arrives_as_it_closes_is_ended(iterations):
+    async def main(client):
+        listener = Listener(lambda connection: asyncio.sleep(0), tls=None, connections=10, handshake_s=5)
+        host, _, port = (await listener.start("127.0.0.1", 0)).rpartition(":")
+        client.connect((host, int(port)))
+        for _ in range(iterations):  # asyncio takes several to accept it
+            await asyncio.sleep(0)
+        await listener.close()
+
+    with socket.socket() as client:
+        asyncio.run(main(client))
+        gc.collect()  # an open transport warns now
+        client.settimeout(5)
+        with suppress(ConnectionResetError):
+            while client.recv(4096):  # it times out if the connection is still open
+                pass
