@@ -337,9 +337,11 @@ def _add_constructor(cls: type) -> None:
 
 def _warn_of_written_defaults(cls: type, inner: type) -> None:
     """Warn of a value in a user's class that seems to change a default of the constructor of `inner`."""
-    for name, parameter in () if is_packaged(cls) else signature_of(inner).parameters.items():
-        above = cls.__mro__[: cls.__mro__.index(inner)]
-        value = next((vars(base)[name] for base in above if name in vars(base) and not is_packaged(base)), None)
+    if is_packaged(cls):
+        return
+    above = [vars(base) for base in cls.__mro__[: cls.__mro__.index(inner)] if not is_packaged(base)]
+    for name, parameter in signature_of(inner).parameters.items():
+        value = next((body[name] for body in above if name in body), None)
         if isinstance(value, Real | str) and isinstance(parameter.default, Real | str) and value != parameter.default:
             cause = f"{inner.__name__}.__init__ has its own default, {parameter.default!r}"
             warn_once(f"{cls.__name__}.{name} = {value!r} is not passed on: {cause}. Give it as an option of the role.")

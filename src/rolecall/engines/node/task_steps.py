@@ -24,7 +24,7 @@ RENEW_S: Final = 2.0
 
 def count_handled(instance: RoleInstance) -> int:
     """Return a number that changes when a role begins or ends handling a message."""
-    return 2 * sum(mailbox.handled for mailbox in instance.mailboxes.values()) - len(instance.running)
+    return 2 * instance.handled - len(instance.running)
 
 
 def takes_messages(instance: RoleInstance) -> bool:
@@ -62,7 +62,7 @@ class TaskSteps:
         if now_s - step.saved_s >= RENEW_S and _is_alone(instance):
             step.saved, step.saved_s, step.expires_s = None, now_s, inf  # or two would be in memory
             with suppress(Exception):  # the next request meets the error again, and reports it
-                step.saved, step.messages = instance.snapshot(), count_handled(instance) + instance.sent
+                step.saved, step.messages = instance.snapshot(), _count_exchanged(instance)
         else:
             step.expires_s = step.saved_s + 2 * RENEW_S
 
@@ -76,8 +76,12 @@ class TaskSteps:
         step = self._find(instance.id)
         if step is None or step.instance is not instance or step.saved is None or not _is_alone(instance):
             return instance.snapshot()
-        is_valid = step.messages == count_handled(instance) + instance.sent and anyio.current_time() < step.expires_s
+        is_valid = step.messages == _count_exchanged(instance) and anyio.current_time() < step.expires_s
         return step.saved if is_valid else instance.snapshot()
+
+
+def _count_exchanged(instance: RoleInstance) -> int:
+    return count_handled(instance) + instance.sent
 
 
 def _is_alone(instance: RoleInstance) -> bool:

@@ -157,6 +157,11 @@ class RoleLifecycle(ABC):
         """Raise `NotAllowed` unless a role may call a channel of this one."""
 
     @property
+    def handled(self) -> int:
+        """How many messages it has begun to handle, on all channels."""
+        return sum(mailbox.handled for mailbox in self.mailboxes.values())
+
+    @property
     def running(self) -> list[Invocation]:
         """The messages that are being handled, on all channels."""
         return [call for mailbox in self.mailboxes.values() for call in mailbox.running]

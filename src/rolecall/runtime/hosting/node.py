@@ -176,7 +176,7 @@ class ManagementRole(Role):
         self._ended.append((info, self._node.time_s))
         del self._ended[:-ENDED_ROLES]
         self._roles_ended += 1
-        self._messages_of_ended += _handled(instance)
+        self._messages_of_ended += instance.handled
 
     # ------------------------------------------------------------------------------------------ whom they know
 
@@ -307,7 +307,7 @@ class ManagementRole(Role):
     def _counted(self) -> dict[str, int]:
         node = self._node
         return {
-            "messages": self._messages_of_ended + sum(map(_handled, node.instances)),
+            "messages": self._messages_of_ended + sum(each.handled for each in node.instances),
             "roles_ended": self._roles_ended,
             "errors": sum(node.errors.values()),
             "dead_letters": node.dead_letter_count,
@@ -330,10 +330,6 @@ class ManagementRole(Role):
 def _class_name(instance: RoleInstance) -> str:
     made_of = instance.hosting.role_class
     return f"{made_of.__module__}:{made_of.__qualname__}"
-
-
-def _handled(instance: RoleInstance) -> int:
-    return sum(mailbox.handled for mailbox in instance.mailboxes.values())
 
 
 class Node(NodeContext):
