@@ -9,6 +9,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from contextvars import copy_context
 from typing import Any
 
@@ -255,6 +256,43 @@ def test_going_round_in_circles_is_noticed() -> None:
 
     with pytest.raises(Endless, match=r"1 s.*Busiest at the end: spinner"):
         rc.simulate(main, instant_steps=2_000)
+
+
+@pytest.mark.parametrize("cleanup_s", [0.002, 100.0])
+def test_time_passes_while_a_cancelled_task_group_of_asyncio_waits_for_its_tasks(cleanup_s) -> None:
+    async def cleans_up() -> None:
+        try:
+            await asyncio.sleep(1_000)
+        finally:
+            await asyncio.sleep(cleanup_s)
+
+    async def main() -> float:
+        with anyio.move_on_after(1):
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(cleans_up())
+        return anyio.current_time()
+
+    assert rc.simulate(main, instant_steps=20_000) == pytest.approx(1 + cleanup_s)
+
+
+def test_a_task_that_ignores_every_cancellation_is_noticed() -> None:
+    ends = False
+
+    async def main() -> None:
+        with anyio.move_on_after(1):
+            while not ends:
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(1_000)
+
+    async def run() -> None:
+        nonlocal ends
+        try:
+            await asyncio.shield(asyncio.create_task(main(), name="stubborn"))
+        finally:
+            ends = True
+
+    with pytest.raises(Endless, match="stubborn"):
+        rc.simulate(run, instant_steps=20_000)
 
 
 def test_errors_and_what_is_left_end_with_the_simulation() -> None:

@@ -93,6 +93,8 @@ def run_in_scope(scope: object, function: Callable[..., T], args: tuple[Any, ...
 # --------------------------------------------------------------------------------------------------------- simulations
 
 _THREAD_METHODS: Final = ("run_sync_in_worker_thread", "run_sync_from_thread", "run_async_from_thread")
+_PAUSED_RETRIES: Final = range(1_000, 1_080)
+"""The attempts to cancel a scope that a growing pause follows, three hours in all. Later ones end in `Endless`."""
 
 
 def run_inline(function: Callable[[], T]) -> T:
@@ -134,12 +136,24 @@ def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
     real_thread, real_call_back, real_await_back = (getattr(_backend.AsyncIOBackend, name) for name in _THREAD_METHODS)
 
     class SerialScope(_backend.CancelScope):  # type: ignore[misc, name-defined]
-        __slots__ = ("_hash",)
+        __slots__ = ("_hash", "_retries")
 
         def __init__(self, *args: Any, **options: Any) -> None:
             super().__init__(*args, **options)
             loop: Any = asyncio._get_running_loop()
             self._hash: int = next(loop.serials) if isinstance(loop, virtual) else object.__hash__(self)
+            self._retries = 0
+
+        def _deliver_cancellation(self, origin: Any) -> Any:
+            # anyio retries at once until the tasks end, but `asyncio.TaskGroup` may need time to end its own.
+            is_left = super()._deliver_cancellation(origin)
+            if is_left and origin is self and isinstance(loop := asyncio.get_running_loop(), virtual):
+                self._retries += 1
+                if self._retries in _PAUSED_RETRIES:
+                    self._cancel_handle.cancel()
+                    pause_s = 0.001 * 1.2 ** (self._retries - _PAUSED_RETRIES.start)
+                    self._cancel_handle: asyncio.Handle = loop.call_later(pause_s, self._deliver_cancellation, self)
+            return is_left
 
         def __hash__(self) -> int:
             return self._hash
