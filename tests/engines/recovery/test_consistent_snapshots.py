@@ -86,6 +86,21 @@ def test_a_called_task_restarts_from_a_safe_point(at_s):
     assert crash(make_called(), at_s).states["a/boss"].total == TOTAL
 
 
+class Uneven(Worker):
+    @rc.task(resumable=True)
+    async def add(self) -> int:
+        while self.state.n < STEPS:
+            await self.safe_point()
+            self.state.n += 1
+            await anyio.sleep(15 if self.state.n == 4 else 0.3)
+            self.state.total += self.state.n
+        return self.state.total
+
+
+def test_a_called_task_restarts_from_a_safe_point_before_one_long_step():
+    assert crash(make_called(Uneven), 12).states["a/boss"].total == TOTAL
+
+
 def test_a_called_task_resumes_from_a_safe_point_of_the_checkpoint(tmp_path):
     rc.run_sync(make_called(until=rc.config.StopAfter(10)), engine="sim", checkpoints=tmp_path)
     history = rc.run_sync(make_called(), engine="sim", checkpoints=tmp_path, resume="last")

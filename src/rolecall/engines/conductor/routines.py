@@ -195,7 +195,10 @@ class Routines:
 
     def main_ended(self, role: RoleId, phase: str, error: Exception | None, policy: str | None) -> None:
         """Judge the end of a main routine, or the loss of a role in a move."""
-        if error is not None:
+        if phase == "main" and self._run.stop.is_set() and isinstance(error, errors.RoleLost | errors.QuorumMissed):
+            # The stop has ended a task that it was waiting for.
+            self._run.disruption = f"{role}.main failed while the run was stopping: {errors.summary_of(error)}"
+        elif error is not None:
             self._fail(role, phase, error, policy)
         elif self._checkpointer is not None and role in self._mains:
             self._checkpointer.returned.add(role)

@@ -14,6 +14,7 @@ from rolecall.app.structure import calls
 from rolecall.core.context import CURRENT
 from rolecall.core.errors import RoleLost
 from rolecall.core.records import Status
+from rolecall.engines.node.concurrent_loops import ConcurrentLoops
 from rolecall.engines.node.reports import DeployRequest
 from rolecall.engines.node.task_steps import TaskSteps, count_handled, takes_messages
 from rolecall.runtime.hosting.node import Node
@@ -61,6 +62,7 @@ class RoutineProgress:
 
     __slots__ = (
         "_given_up",
+        "_loops",
         "_node",
         "_passed_s",
         "_progress",
@@ -72,6 +74,7 @@ class RoutineProgress:
 
     def __init__(self, node: Node, request_snapshots: Callable[[str, int], Awaitable[None]], steps: TaskSteps) -> None:
         self._node, self._request_snapshots, self._steps = node, request_snapshots, steps
+        self._loops = ConcurrentLoops()
         self._progress: dict[str, _Progress] = {}
         """By routine, such as `server/coordinator.run`."""
         self._passed_s: dict[str, float] = {}
@@ -96,6 +99,7 @@ class RoutineProgress:
         """Release the roles of a run that has ended."""
         self._progress.clear()
         self._given_up.clear()
+        self._loops.clear()
         self._passed_s.clear()
         self._node.on_safe_point, self._node.watches_waits = None, False
 
@@ -104,6 +108,7 @@ class RoutineProgress:
         return {work: anyio.current_time() - passed_s for work, passed_s in self._passed_s.items()}
 
     async def _reach_safe_point(self, instance: Any, routine: str) -> None:
+        self._loops.pass_safe_point(instance, routine)
         if self._node.watches_waits:
             self._passed_s[name_work(instance.id, CURRENT.get())] = anyio.current_time()
         progress = self._progress.get(routine)

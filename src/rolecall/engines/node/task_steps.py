@@ -38,8 +38,6 @@ class _Step:
     call: Invocation
     saved: RoleSnapshot[Any, Any] | None = None
     saved_s: float = -inf
-    expires_s: float = inf
-    """After a safe point without a snapshot, the task may idle, and must not lose what it has done before."""
     messages: int = 0
 
 
@@ -60,11 +58,9 @@ class TaskSteps:
             step = self._steps[instance.id] = _Step(instance, call)
             call.released().add_done_callback(lambda _: self._find(instance.id))  # which releases the snapshot
         if now_s - step.saved_s >= RENEW_S and _is_alone(instance):
-            step.saved, step.saved_s, step.expires_s = None, now_s, inf  # or two would be in memory
+            step.saved, step.saved_s = None, now_s  # or two would be in memory
             with suppress(Exception):  # the next request meets the error again, and reports it
                 step.saved, step.messages = instance.snapshot(), _count_exchanged(instance)
-        else:
-            step.expires_s = step.saved_s + 2 * RENEW_S
 
     def _find(self, role: RoleId) -> _Step | None:
         if (step := self._steps.get(role)) is not None and step.call.state != RUNNING:
@@ -76,8 +72,7 @@ class TaskSteps:
         step = self._find(instance.id)
         if step is None or step.instance is not instance or step.saved is None or not _is_alone(instance):
             return instance.snapshot()
-        is_valid = step.messages == _count_exchanged(instance) and anyio.current_time() < step.expires_s
-        return step.saved if is_valid else instance.snapshot()
+        return step.saved if step.messages == _count_exchanged(instance) else instance.snapshot()
 
 
 def _count_exchanged(instance: RoleInstance) -> int:

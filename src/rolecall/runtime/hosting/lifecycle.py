@@ -7,13 +7,14 @@ import functools
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any
+from itertools import takewhile
+from typing import Any, cast
 
 import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup
 
-from rolecall.core.context import CURRENT, Handling, chain, context_of
+from rolecall.core.context import CURRENT, chain, context_of
 from rolecall.core.declarations import Declarations
 from rolecall.core.errors import LifecycleError, NodeLost, Parked, RemoteError, RoleLost, RoleMoved, is_parked
 from rolecall.core.ids import RoleId
@@ -533,12 +534,16 @@ class RoleLifecycle(ABC):
         for mailbox in self.mailboxes.values():
             mailbox.wake()
 
-    def admits(self, parent: Handling | None) -> bool:
-        """Return whether a message may be handled now: while pausing, only if a running handler waits for it."""
+    def admits(self, message: Invocation) -> bool:
+        """Return whether a message may be handled now: while pausing, only if a running handler may wait for it."""
         if self.takes_work or self.status is not Status.PAUSING:
             return self.takes_work
-        running = {id(call) for call in self.running if call.state == RUNNING}
-        return any(id(call) in running for call in chain(parent))
+        running = [call for call in self.running if call.state == RUNNING]
+        if not set(map(id, running)).isdisjoint(map(id, chain(message.parent))):
+            return True
+        # A task that the role has started has no chain. Two of them must not keep each other going.
+        earlier = set(takewhile(lambda call: call is not message, self.started))
+        return message.caller == self.id and any(call.caller != self.id or call in earlier for call in running)
 
     def lost_error(self, effect: str) -> RoleLost:
         """Return the error for those who reach for this role after its end, or where it is no more."""
@@ -563,7 +568,7 @@ class RoleLifecycle(ABC):
             if (self.draining and (resumable or handling is None)) or (self.leaving and handling is None):
                 raise Parked
             if self.status in (Status.PAUSING, Status.PAUSED):
-                if resumable:
+                if resumable and not self.admits(cast(Invocation, handling)):
                     raise Parked
                 if handling is not None:
                     return

@@ -85,8 +85,8 @@ class RoleServices(Protocol):
     def stop_if_replaced(self) -> None:
         """Cancel the calling task if the role has failed or moved."""
 
-    def admits(self, parent: Handling | None) -> bool:
-        """Return whether a message with this chain of calls may be handled now."""
+    def admits(self, message: Invocation) -> bool:
+        """Return whether a message may be handled now."""
 
     def require_allowed(self, caller: RoleId, channel: str) -> None:
         """Raise `NotAllowed` unless a role may call a channel of this one."""

@@ -230,7 +230,7 @@ class Mailbox(CallTarget):
                 self._admit_blocked()
             return invocation
         for invocation in (*self.waiting, *self.blocked):
-            if self.instance.admits(invocation.parent):
+            if self.instance.admits(invocation):
                 self.forget(invocation)
                 return invocation
         return None
