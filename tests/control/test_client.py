@@ -54,6 +54,8 @@ async def test_roles_are_called_with_plain_values(deployed: Deployment) -> None:
         assert await client.call("n2/adder", "add", {"numbers": []}) == 0
         assert await client.call("n1/adder", "norm", {"point": {"x": 3, "y": 4.0}}) == 5.0
         assert await client.call("n1/adder", "weights", {"size": 1000}) == {"all": {"w": "float32 [1000]"}}
+        with pytest.raises(ConfigError, match=r"n1/adder\.add: an argument cannot be sent.*Give plain values"):
+            await client.call("n1/adder", "add", {"numbers": object()})
 
 
 @pytest.mark.parametrize(

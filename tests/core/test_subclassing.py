@@ -10,6 +10,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import fedavg
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import LogisticRegression
 
 V = TypeVar("V")
@@ -167,3 +168,26 @@ def test_a_decorator_around_a_channel_is_refused():
             @rc.service
             async def read(self) -> None:
                 pass
+
+
+@pytest.mark.parametrize("is_on_top", [False, True])
+def test_a_decorator_without_wraps_that_hides_a_handler_gets_a_warning(is_on_top, caplog):
+    def timed(function):
+        async def wrapper(self, member):
+            await function(self, member)
+
+        return wrapper
+
+    class Listener(rc.Role):
+        others: rc.Group[rc.Role] = rc.many()
+
+        async def greet(self, member) -> None:
+            pass
+
+        greet = others.on_join(timed(greet)) if is_on_top else timed(others.on_join(greet))
+
+    forget_warnings()
+    roles = {"a": {"listener": rc.RoleSpec(Listener)}}
+    related, until = {"a": {"others": []}}, rc.config.StopAfter(1)
+    rc.run_sync(rc.App(name="test", nodes={"a": rc.NodeSpec()}, roles=roles, relationships=related, until=until))
+    assert ("Listener.greet: a decorator hides that it is" in caplog.text) != is_on_top

@@ -103,7 +103,11 @@ class Client:
         self, role: str, channel: str, arguments: Mapping[str, Any] | None = None, *, timeout_s: float | None = None
     ) -> AsyncGenerator[Any, None]:
         """Call any channel of a role as `call` does; yield the items of a stream, or the one result of another."""
-        request = CallRequest(role=role, channel=channel, arguments=json.dumps(dict(arguments or {})))
+        try:
+            request = CallRequest(role=role, channel=channel, arguments=json.dumps(dict(arguments or {})))
+        except TypeError as error:
+            hint = "Give plain values, and a dict as in an application file for a struct or a RoleSpec"
+            raise ConfigError(f"{role}.{channel}", f"an argument cannot be sent: {error}", hint=hint) from None
         with self._errors(f"{role}.{channel}", timeout_s):
             async for reply in self._stub.call(request, timeout=timeout_s):
                 yield json.loads(reply.result)

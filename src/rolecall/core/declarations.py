@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+from contextlib import suppress
 from types import FunctionType
 from typing import Any, cast
 
@@ -86,9 +87,23 @@ def _check_names(cls: type, members: dict[str, Any]) -> None:
             place = f"{type_name(cls)}.{name}"
             raise DeclarationError(place, f"the name {name!r} is reserved by rc.Role", hint="Choose another name")
         plain = type(value) is FunctionType and not hasattr(value, "__wrapped__")
+        if plain and not named_marks(value) and _hides_declaration(value, name):
+            problem = "a decorator hides that it is a channel or a handler, so it gets no messages"
+            warn_once(f"{type_name(cls)}.{name}: {problem}. Put the decorator of rolecall on top.")
         if name in _HOOKS and plain and not inspect.iscoroutinefunction(value):
             place, hint = f"{type_name(cls)}.{name}", f"Write `async def {name}(self)`"
             raise DeclarationError(place, "it must be a coroutine function", hint=hint)
+
+
+def _hides_declaration(function: FunctionType, name: str) -> bool:
+    """Return whether a function is a wrapper of a channel or a handler that has been declared under this name."""
+    for cell in function.__closure__ or () if function.__name__ != name else ():
+        with suppress(ValueError):  # its variable has no value yet
+            held = cell.cell_contents
+            inner = held.handler if isinstance(held, Channel) else held if type(held) is FunctionType else None
+            if getattr(inner, "__name__", None) == name and (inner is not held or named_marks(held)):
+                return True
+    return False
 
 
 def _check_signatures(found: Declarations) -> None:
