@@ -77,7 +77,7 @@ def script() -> str | None:
     """Return the name under which other processes can import the script that is run, or nothing; looks at files."""
     main = sys.modules["__main__"]
     if getattr(main, "__spec__", None) is not None:  # python -m package.module
-        return script_name()
+        return None if (name := script_name()) == "__main__" else name  # a directory that is run has no other name
     file = getattr(main, "__file__", None)
     return None if file is None else _name_of(file, tuple(sys.path))
 
@@ -155,7 +155,19 @@ def _find(name: str, search: Sequence[str] = ()) -> Any:
         own = _own_names(module)
         near = nearest(qualname, own) or nearest(qualname, vars(module))  # which has what it imports, too
         hint = near or f"It has {', '.join(own[:12]) or 'nothing'}"
+        if _is_defined_inside(module, qualname):
+            hint = 'Move its definition to the top level: an import skips what is under `if __name__ == "__main__":`'
         raise NotFound(f"the module {module_name} has no {qualname!r}", hint) from None
+
+
+def _is_defined_inside(module: types.ModuleType, name: str) -> bool:
+    """Return whether the file of a module defines a class or function under a condition."""
+    try:
+        body = parse_source(Path(module.__file__ or "").read_bytes()).body
+    except (AttributeError, OSError, SyntaxError, ValueError):
+        return False
+    nodes = (node for part in body if isinstance(part, ast.If) for node in ast.walk(part))
+    return any(getattr(node, "name", None) == name and not isinstance(node, ast.alias) for node in nodes)
 
 
 def _attribute(module: types.ModuleType, qualname: str) -> Any:

@@ -6,6 +6,7 @@ imported by, which a node's import policy checks beforehand.
 
 from __future__ import annotations
 
+import functools
 import sys
 import types
 from collections.abc import Callable, Mapping
@@ -22,6 +23,7 @@ from rolecall.app.spec import App, Limits, NodeSpec, RoleSpec, SourceMap, Topolo
 from rolecall.app.structure import graph_of
 from rolecall.app.topologies import edges_of
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.wire.serialization.codec import encodable
 from rolecall.wire.serialization.limits import DEFAULT_LIMITS
 from rolecall.wire.serialization.objects import (
@@ -33,7 +35,7 @@ from rolecall.wire.serialization.objects import (
 )
 
 FOLDED: Final = "folded"
-_ARRAYS: Final = ("array", "scalar", "tensor")
+_ARRAYS: Final = ("array", "scalar", "tensor", "attributes")
 
 
 def packed(value: Any, most_arrays: int = DEFAULT_LIMITS.tensors) -> list[Any]:
@@ -103,14 +105,35 @@ class _Packer(ObjectPacker):
         if get_origin(value) is not None and hasattr(value, "__args__"):  # as layers of PyTorch Geometric keep them
             parts = (Union, value.__args__) if isinstance(value, types.UnionType) else value.__reduce__()[1]
             return ["annotation", *self._all(parts)]
-        return super().entry_of(value)
+        entry = super().entry_of(value)
+        return self._add_attributes(value, entry) if entry[0] == "tensor" else entry
+
+    def _add_attributes(self, tensor: Any, entry: list[Any]) -> list[Any]:
+        """Return the entry of a tensor with its subclass and all its attributes, as far as they can be sent."""
+        flags = entry[5] if len(entry) > 5 else {}
+        extras = {name: item for name, item in vars(tensor).items() if name not in flags}
+        if type(tensor).__module__.partition(".")[0] != "torch":
+            extras = {"__class__": type(tensor)} | extras
+        pairs = []
+        for name, item in extras.items():
+            size = len(self.table)
+            try:
+                pairs += self._pairs([(name, item)])
+            except NotPortable as error:
+                del self.table[size:]
+                self.seen = {key: found for key, found in self.seen.items() if found[0] < size}
+                warn_once(f"A tensor reaches other processes without its attribute {name}: {error}.")
+        return ["attributes", entry, pairs] if pairs else entry
 
     def name_of(self, value: Any) -> str:
         name = importing.reference(value) or name_in_torch(value)
         if name is None:
             hint = "Define it at the top of a module, or of the script, where other processes can import it"
-            if getattr(value, "__module__", None) == "__main__" and importing.script() is None:
-                hint = "Save what the notebook defines as a module and import that, or run it with the engine `local`"
+            if isinstance(value, types.MethodType | functools.partial):
+                hint = "Give a top-level function, an object with `__call__`, or a `functools.partial` without a name"
+            elif getattr(value, "__module__", None) == "__main__" and importing.script() is None:
+                what = "this script" if hasattr(sys.modules["__main__"], "__file__") else "the notebook or session"
+                hint = f"Save what {what} defines as a module and import that, or run it with the engine `local`"
             elif "site-packages" in str(sys.modules.get(getattr(value, "__module__", ""))):
                 hint = "A library made it. Give the builder a top-level function that creates the model or the data"
             raise NotPortable(f"{describe_object(value)} cannot be imported by name", hint)

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PROGRESS_S: Final = 1.0  # how often the progress of a deployment is logged
+COMPARE_S: Final = 5.0  # how long the start waits for a check that only warns
 
 
 class Deployer:
@@ -144,6 +145,23 @@ class Deployer:
                 self._places.mains.pop(role, None)
         self.not_set_up.clear()
         await self.data.compare_nodes({node: found for node, found in answers.items() if node not in self.dropouts})
+        await self._compare_definitions()
+
+    async def _compare_definitions(self) -> None:
+        """Warn of values that differ in the run's own workers, which have imported their modules by now."""
+        if not self._run.definitions:
+            return
+        workers = self._run.process_of
+        nodes = list({workers[node]: node for node in self._roles if node in workers}.values())
+        ask = self._members.call(Agent.compare_definitions, self._run.definitions, nodes=nodes, deadline_s=COMPARE_S)
+        if names := sorted({path.replace(":", ".") for paths in (await ask)[0].values() for path in paths}):
+            listed = ", ".join(names[:20]) + (" and more" if names[20:] else "")
+            text = (
+                f"the workers import your modules again, and have other values than this process: {listed}. "
+                "Pass these as options or attributes, or set them at the top of the module that defines the model or "
+                "the role, without unseeded random numbers or the order of a set"
+            )
+            self._run.log("warning", DEPLOYMENT, text)
 
     # ------------------------------------------------------------------------------------------ later
 

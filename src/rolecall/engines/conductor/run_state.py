@@ -114,6 +114,8 @@ class RunState:
         self.last_loss_s: float = float("-inf")
         """The value of `elapsed_s` when a node was last lost."""
         self.application: dict[str, Any] = {}
+        self.definitions: dict[str, str] = {}
+        """What the user's code reads in this process, if the run starts workers; see `hash_definitions`."""
         self.addresses: Mapping[str, str] = {}
         self._script = script_name()
         self.sent_bytes: list[int] = []

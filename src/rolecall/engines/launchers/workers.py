@@ -14,6 +14,7 @@ from typing import Final, Protocol, Self
 import anyio
 import anyio.to_thread
 
+from rolecall.app.definitions import hash_definitions
 from rolecall.app.importing import ImportPolicy
 from rolecall.app.population import samples_of
 from rolecall.app.portable import portable
@@ -150,6 +151,7 @@ class WorkerEngine(LinkedEngine):
         make = partial(portable, self._app, folds=folds)
         self._run.application = await anyio.to_thread.run_sync(make)  # looks for modules in files
         self._policy = ImportPolicy.of(self._run.application)
+        self._run.definitions = await anyio.to_thread.run_sync(hash_definitions, self._run.application)
 
     @property
     def _hosts(self) -> list[str]:

@@ -16,6 +16,7 @@ import anyio.lowlevel
 import anyio.to_thread
 from msgspec.structs import replace
 
+from rolecall.app.definitions import list_differences
 from rolecall.app.importing import ImportPolicy, adopt_arguments, modules
 from rolecall.app.node_role import MovedRole
 from rolecall.app.portable import FOLDED, imported, portable, received, together
@@ -189,6 +190,11 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
                     await self._clear()
                 raise
         return [HostedRole(instance.id, instance.has_main, get_site_policy().is_private) for instance in self._roles]
+
+    @service(allow="manager")
+    async def compare_definitions(self, expected: dict[str, str]) -> list[str]:
+        """Return what differs here from the conductor's process; a site does not let others probe its values."""
+        return [] if self._policy.strict else await anyio.to_thread.run_sync(list_differences, expected)
 
     def _host_roles(self, deployed: Deployment, request: DeployRequest) -> None:
         self._app = deployed.app

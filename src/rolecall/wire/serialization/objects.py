@@ -233,6 +233,11 @@ class ObjectUnpacker:
             case "gradient", (["tensor", *_] as entry, gradient):  # `names_in` does not look inside
                 self._make(index, *entry)
                 made[index].grad = self.value(gradient)
+            case "attributes", (["tensor", *_] as entry, pairs):
+                self._make(index, *entry)
+                attributes = self._pairs(pairs)
+                made[index].__class__ = attributes.pop("__class__", type(made[index]))
+                vars(made[index]).update(attributes)
             case "method", (function, owner):
                 made[index] = types.MethodType(self.value(function), self.value(owner))
             case "name", (name,):

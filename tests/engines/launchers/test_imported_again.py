@@ -1,0 +1,133 @@
+"""Workers import the user's modules again; what they then see differently gets a warning."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import subprocess
+import sys
+import threading
+
+import pytest
+import torch
+from torch import nn
+
+import rolecall as rc
+from rolecall.app.portable import packed, unpacked
+from rolecall.core.notices import forget_warnings
+
+SCRIPT = """
+import argparse, functools, logging, os, time
+import numpy as np
+import rolecall as rc
+import settings
+
+args = argparse.Namespace(rate=1, out="a")
+SCALE = 1
+UNUSED = 1
+NAMES = set("abcdefghijklmnop")
+HERE = os.path.join(os.getcwd(), str(os.getpid()))
+SEEDED = np.random.default_rng(0).random(5000)
+NOISE = np.random.default_rng().random(5000)
+LOG = logging.getLogger("mine")
+CACHE, LOADED = {}, None
+
+@functools.cache
+def factor(by=1):
+    return by * SCALE
+
+def load():
+    global LOADED
+    LOADED = CACHE[0] = time.time()
+    return LOADED
+
+def offset():
+    return 0
+
+class Adder(rc.Role):
+    bias = 0
+    calls = 0
+
+    @rc.service
+    async def add(self) -> float:
+        Adder.calls += 1
+        self.rate = args.rate
+        LOG.debug("%s", (NAMES, HERE, SEEDED, NOISE, load()))
+        return self.rate * factor() + self.bias + offset() + settings.SHIFT
+
+if __name__ == "__main__":
+    SCALE = UNUSED = args.rate = Adder.bias = Adder.calls = settings.SHIFT = settings.OTHER = 2
+    args.out = "b"
+    load()
+
+    def offset():
+        return 1
+
+    class Inner(rc.Role):
+        pass
+
+    nodes = {"n[1-3]": rc.NodeSpec()}
+    app = rc.App(name="sum", nodes=nodes, roles={"*": {"adder": rc.RoleSpec(Adder)}}, start="n1/adder.add")
+    for engine in ("local", "processes"):
+        rc.run_sync(app, engine=engine, observers=[lambda record: print(getattr(record, "text", ""))])
+    try:
+        rc.run_sync(rc.replace(app, "n2/adder", Inner), engine="processes")
+    except rc.errors.RolecallError as error:
+        print(error)
+"""
+
+
+@pytest.mark.integration
+def test_a_script_is_told_once_what_differs_in_its_workers(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "settings.py").write_text("SHIFT = OTHER = 0\n")
+    out = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, check=True).stdout
+    [warning] = [line for line in out.splitlines() if "import your modules again" in line]
+    names = "settings.SHIFT, train.Adder.bias, train.NOISE, train.SCALE, train.args.rate, train.offset"
+    assert f"than this process: {names}. Pass" in warning
+    assert "has no 'Inner'. Move its definition to the top level" in out
+
+
+@pytest.mark.integration
+def test_an_edited_module_and_a_setting_of_torch_get_a_warning(tmp_path, monkeypatch, caplog):
+    def run():
+        caplog.clear()
+        roles = {"n": {"idle": rc.RoleSpec(module.Idle)}}
+        rc.run_sync(rc.App(name="idle", nodes={"n": rc.NodeSpec()}, roles=roles), engine="processes")
+        return caplog.text
+
+    file = tmp_path / "edited_roles.py"
+    file.write_text("import torch\nimport rolecall as rc\nclass Idle(rc.Role):\n  async def main(self): ...\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "edited_roles", module := importlib.import_module("edited_roles"))
+    forget_warnings()
+    assert not run()
+    os.utime(file, (1, 1))
+    torch.set_default_dtype(torch.float64)
+    try:
+        text = run()
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert "edited_roles.py has changed since" in text
+    assert "than this process: torch.set_default_dtype." in text
+    importlib.reload(module)
+    forget_warnings()
+    assert not run()
+
+
+class Doubled(nn.Parameter):
+    pass
+
+
+def test_a_parameter_is_sent_with_its_class_and_its_attributes(caplog):
+    layer = nn.Linear(2, 2)
+    layer.weight = Doubled(layer.weight.data)
+    vars(layer.weight).update(mask=torch.eye(2), lock=[torch.ones(1), threading.Lock()], owner=layer, skips=True)
+    layer.bias.group = "biases"
+    forget_warnings()
+    there = unpacked(packed(layer))
+    assert type(there.weight) is Doubled
+    assert torch.equal(there.weight, layer.weight)
+    assert torch.equal(there.weight.mask, torch.eye(2))
+    assert (there.weight.owner, there.weight.skips, there.bias.group) == (there, True, "biases")
+    assert "without its attribute lock" in caplog.text
