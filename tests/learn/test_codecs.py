@@ -153,10 +153,11 @@ def test_qsgd_rounds_to_a_neighbouring_multiple_of_the_norm(rng):
 
 
 @pytest.mark.parametrize(("size", "fraction"), [(66, 0.25), (50, 0.001), (300_000, 0.1), (300_000, 1e-5)])
-@pytest.mark.parametrize("kind", ["normal", "tied", "sorted"])
+@pytest.mark.parametrize("kind", ["normal", "tied", "sorted", "sparse", "signs"])
 def test_top_k_keeps_the_largest_and_of_equal_ones_the_first(size, fraction, kind, rng):
     vector = rng.normal(size=size).astype("f4")
-    vector = {"normal": vector, "tied": vector.round(), "sorted": np.sort(vector)}[kind]
+    many_ties = {"sparse": np.where(vector > 2.5, vector, 0), "signs": np.sign(vector)}
+    vector = {"normal": vector, "tied": vector.round(), "sorted": np.sort(vector), **many_ties}[kind]
     kept = np.argsort(-abs(vector), kind="stable")[: max(1, round(fraction * size))]
     expected = np.zeros_like(vector)
     expected[kept] = vector[kept]

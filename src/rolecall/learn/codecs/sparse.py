@@ -111,7 +111,7 @@ def select_largest(vector: Array, count: int) -> Array:
     if vector.size >= _SAMPLED_FROM and count < vector.size // 2:
         candidates = _find_candidates(vector, count)
         if candidates.size >= count:
-            return candidates[_mark_largest(vector.take(candidates), count)]
+            return candidates if candidates.size == count else candidates[_mark_largest(vector.take(candidates), count)]
     return _mark_largest(vector, count).nonzero()[0]
 
 
@@ -131,13 +131,23 @@ def _mark_largest(vector: Array, count: int) -> Array:
 
 
 def _find_candidates(vector: Array, count: int) -> Array:
-    """Return the indices of the values above a bound that, going by a sample, a few more than `count` exceed."""
+    """Return the indices of the values above a bound that, going by a sample, a few more than `count` exceed.
+
+    Of the values at the bound, which may be nearly all if it is 0, only the first are added, as far as needed.
+    """
     sample = _magnitudes(vector.take(np.random.default_rng(0).integers(vector.size, size=_SAMPLE)))
     expected = _SAMPLE * count / vector.size
     rank = _SAMPLE - int(expected + 5 * expected**0.5 + 5)
     bound = np.partition(sample, rank)[rank]
     starts = range(0, vector.size, _CHUNK)  # pieces stay in the cache
-    return np.concatenate([(_magnitudes(vector[at : at + _CHUNK]) >= bound).nonzero()[0] + at for at in starts])
+    above = np.concatenate([(_magnitudes(vector[at : at + _CHUNK]) > bound).nonzero()[0] + at for at in starts])
+    found, missing = [above], count - above.size
+    for at in starts:
+        if missing <= 0:
+            break
+        found.append((_magnitudes(vector[at : at + _CHUNK]) == bound).nonzero()[0][:missing] + at)
+        missing -= found[-1].size
+    return above if len(found) == 1 else np.sort(np.concatenate(found))
 
 
 def draw_subset(fraction: float, rng: np.random.Generator) -> bytes:

@@ -71,8 +71,11 @@ class FrozenWeights:
             else:
                 weights = self._find_working(module, device, keep=is_kept)
                 lent_copy = _copy_to(device, module, weights)
-            frozen = {name: value.data for name, value in lent_copy.named_parameters() if name not in self._changing}
-            before, changed = _checksums_by_name(frozen), set[str]()
+            named = () if is_trial and not is_kept else lent_copy.named_parameters()  # or it is thrown away
+            frozen = {name: value.data for name, value in named if name not in self._changing}
+            known = {name: self._checksums[name] for name in weights.keys() & self._checksums.keys()}
+            before = known | _checksums_by_name({name: value for name, value in frozen.items() if name not in known})
+            changed = set[str]()
             try:
                 yield lent_copy, changed
             finally:

@@ -138,6 +138,8 @@ class BatchReader:
             self._y = as_numbers(data.y, f"dataset {self._name!r}: labels")
         self._dtype = first.dtype if first is not None and first.is_floating_point() else _dtype_of(module)
         self._scales: bool | None = None
+        self.may_draw = isinstance(data, ItemDataset) and not _only_indexes(data)
+        """Whether reading runs code of the user's, which may use random numbers."""
 
     def too_few(self) -> CallerError:
         """Return the error for a batch of one sample in a module that needs two."""
@@ -241,6 +243,13 @@ class BatchReader:
         by = "or have the `collate_fn` of a DataLoader do it"
         problem = f"{type(self._module).__name__}.forward takes {taken}; the dataset {self._name!r} has {found}"
         return CallerError(f"{problem}. {cure}, {by}.")
+
+
+def _only_indexes(data: ItemDataset) -> bool:
+    items = data.items
+    while type(items) is torch.utils.data.Subset:
+        items = items.dataset
+    return type(data) is ItemDataset and type(items) is torch.utils.data.TensorDataset and data.collate is None
 
 
 def _trouble(values: Any) -> str:

@@ -295,7 +295,7 @@ def _backward_part(
     """
     is_part = share < 1
     with stream.drawing():
-        with stream.reading():
+        with stream.reading() if reader.may_draw else nullcontext():
             inputs, targets = reader.read(batch)
         try:
             outputs = technique.run(module, inputs)
@@ -392,7 +392,7 @@ def _test_batches(
         for some in (batches[at : at + len(copies)] for at in range(0, len(batches), len(copies))):
             stop_if_cancelled()
             with stream.drawing():
-                with stream.reading():
+                with stream.reading() if reader.may_draw else nullcontext():
                     inputs, targets = zip(*map(reader.read, some), strict=True)
                 for found in zip(inputs, apply(forward, copies, inputs), targets, map(len, some), strict=True):
                     add(*found)
