@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Union, get_origin
 
 import msgspec
+import numpy as np
 
 from rolecall.app import importing
 from rolecall.app.conversion import app_of, is_numbers, is_packed, leaves
@@ -31,6 +32,7 @@ from rolecall.wire.serialization.objects import (
     ObjectPacker,
     ObjectUnpacker,
     describe_object,
+    is_permuted,
     name_in_torch,
 )
 
@@ -44,11 +46,13 @@ def packed(value: Any, most_arrays: int = DEFAULT_LIMITS.tensors) -> list[Any]:
     Raises:
         NotPortable: something in it can neither be imported nor sent.
     """
+    packer = _Packer()
     try:
-        packer = _Packer()
         packer.reference(value, inline=False)
     except RecursionError:
         raise NotPortable(f"{describe_object(value)} is nested too deeply") from None
+    except NotPortable as error:
+        raise NotPortable(f"{error}{packer.locate_failure()}", error.hint) from None
     arrays = sum(entry[0] in _ARRAYS for entry in packer.table)
     if arrays > most_arrays:
         problem = f"{describe_object(value)} holds {arrays:,} arrays, and {most_arrays:,} can be sent at once"
@@ -106,6 +110,8 @@ class _Packer(ObjectPacker):
             parts = (Union, value.__args__) if isinstance(value, types.UnionType) else value.__reduce__()[1]
             return ["annotation", *self._all(parts)]
         entry = super().entry_of(value)
+        if entry[0] == "array" and type(value) not in (np.ndarray, np.memmap):
+            warn_once(f"A {type(value).__name__} reaches other processes as a plain numpy array, without its methods.")
         return self._add_attributes(value, entry) if entry[0] == "tensor" else entry
 
     def _add_attributes(self, tensor: Any, entry: list[Any]) -> list[Any]:
@@ -114,6 +120,8 @@ class _Packer(ObjectPacker):
         extras = {name: item for name, item in vars(tensor).items() if name not in flags}
         if type(tensor).__module__.partition(".")[0] != "torch":
             extras = {"__class__": type(tensor)} | extras
+        if entry[4] and is_permuted(tensor.shape, tensor.stride()):  # a parameter, such as one in `channels_last`
+            extras["__strides__"] = tensor.stride()
         pairs = []
         for name, item in extras.items():
             size = len(self.table)
@@ -124,6 +132,16 @@ class _Packer(ObjectPacker):
                 self.seen = {key: found for key, found in self.seen.items() if found[0] < size}
                 warn_once(f"A tensor reaches other processes without its attribute {name}: {error}.")
         return ["attributes", entry, pairs] if pairs else entry
+
+    def locate_failure(self) -> str:
+        """Return which attribute of which of the user's objects was being packed, or nothing."""
+        unfinished = [value for index, value in self.seen.values() if self.table[index] is None]
+        for owner in reversed(unfinished):
+            if importing.own_file(str(type(owner).__module__)) is not None:
+                for name, item in getattr(owner, "__dict__", {}).items():
+                    if item is not owner and any(item is each for each in unfinished):
+                        return f", in {type(owner).__name__}.{name}"
+        return ""
 
     def name_of(self, value: Any) -> str:
         name = importing.reference(value) or name_in_torch(value)

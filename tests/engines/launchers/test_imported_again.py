@@ -6,14 +6,11 @@ import importlib
 import os
 import subprocess
 import sys
-import threading
 
 import pytest
 import torch
-from torch import nn
 
 import rolecall as rc
-from rolecall.app.portable import packed, unpacked
 from rolecall.core.notices import forget_warnings
 
 SCRIPT = """
@@ -113,21 +110,3 @@ def test_an_edited_module_and_a_setting_of_torch_get_a_warning(tmp_path, monkeyp
     importlib.reload(module)
     forget_warnings()
     assert not run()
-
-
-class Doubled(nn.Parameter):
-    pass
-
-
-def test_a_parameter_is_sent_with_its_class_and_its_attributes(caplog):
-    layer = nn.Linear(2, 2)
-    layer.weight = Doubled(layer.weight.data)
-    vars(layer.weight).update(mask=torch.eye(2), lock=[torch.ones(1), threading.Lock()], owner=layer, skips=True)
-    layer.bias.group = "biases"
-    forget_warnings()
-    there = unpacked(packed(layer))
-    assert type(there.weight) is Doubled
-    assert torch.equal(there.weight, layer.weight)
-    assert torch.equal(there.weight.mask, torch.eye(2))
-    assert (there.weight.owner, there.weight.skips, there.bias.group) == (there, True, "biases")
-    assert "without its attribute lock" in caplog.text

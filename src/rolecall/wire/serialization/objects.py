@@ -16,12 +16,14 @@ import datetime
 import decimal
 import fractions
 import functools
+import operator
 import pathlib
 import sys
 import types
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 from typing import Any, Final, cast
 
 import msgspec
@@ -182,6 +184,33 @@ def _constructor(class_: type) -> Callable[..., Any]:
     return msgspec.defstruct(class_.__name__, (), bases=(class_,), namespace=namespace)
 
 
+def is_permuted(shape: Sequence[int], strides: Sequence[int]) -> bool:
+    """Return whether strides are those of a contiguous tensor whose dimensions are in another order."""
+
+    def fills_memory(dimensions: Sequence[tuple[int, int]]) -> bool:
+        sizes = accumulate((size for _, size in dimensions), operator.mul, initial=1)
+        return all(stride == before for (stride, _), before in zip(dimensions, sizes, strict=False))
+
+    dimensions = list(zip(strides, shape, strict=True))
+    return not fills_memory(dimensions[::-1]) and fills_memory(sorted(dimensions))
+
+
+def _restore_attributes(tensor: Any, attributes: dict[str, Any]) -> None:
+    if (strides := attributes.pop("__strides__", None)) is not None and is_permuted(tensor.shape, strides):
+        tensor.data = tensor.data.new_empty_strided(tensor.shape, strides).copy_(tensor.data)
+    tensor.__class__ = attributes.pop("__class__", type(tensor))
+    vars(tensor).update(attributes)
+
+
+def _reserve_hook_ids(found: Any) -> None:
+    """Keep new hooks from replacing those of a module that has arrived: torch numbers them in each process."""
+    if (torch := sys.modules.get("torch")) is not None and isinstance(found, torch.nn.Module):
+        tables = (table for name, table in vars(found).items() if name.endswith("_hooks") and isinstance(table, dict))
+        if ids := [key for table in tables for key in table if type(key) is int]:
+            handle = torch.utils.hooks.RemovableHandle
+            handle.next_id = max(handle.next_id, max(ids) + 1)
+
+
 class ObjectUnpacker:
     """Builds the objects of one table, each once; `find` returns the class or function of a name."""
 
@@ -235,9 +264,7 @@ class ObjectUnpacker:
                 made[index].grad = self.value(gradient)
             case "attributes", (["tensor", *_] as entry, pairs):
                 self._make(index, *entry)
-                attributes = self._pairs(pairs)
-                made[index].__class__ = attributes.pop("__class__", type(made[index]))
-                vars(made[index]).update(attributes)
+                _restore_attributes(made[index], self._pairs(pairs))
             case "method", (function, owner):
                 made[index] = types.MethodType(self.value(function), self.value(owner))
             case "name", (name,):
@@ -256,6 +283,7 @@ class ObjectUnpacker:
                 make = functools.partial(class_.__new__, class_) if kind == "object" else _constructor(class_)
                 made[index] = make(*self._all(arguments), **self._pairs(keywords))
                 self._fill(made[index], self.value(state), items, pairs)
+                _reserve_hook_ids(made[index])
             case (("object" | "called"), (name, *rest, "fields")):  # from a file, which may be older than the class
                 self._make(index, kind, name, *rest)
                 if lost := vars(made[index]).keys() - getattr(made[index], "__dataclass_fields__", {}).keys():
