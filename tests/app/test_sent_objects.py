@@ -28,7 +28,7 @@ def test_a_parameter_is_sent_with_its_class_and_its_attributes(caplog):
     layer = nn.Linear(2, 2)
     layer.weight = Doubled(layer.weight.data)
     vars(layer.weight).update(mask=torch.eye(2), lock=[torch.ones(1), threading.Lock()], owner=layer, skips=True)
-    layer.bias.group = "biases"
+    layer.bias.group, layer.bias.grad_sample = "biases", torch.ones(64, 2)
     forget_warnings()
     there = send(layer)
     assert type(there.weight) is Doubled
@@ -36,6 +36,17 @@ def test_a_parameter_is_sent_with_its_class_and_its_attributes(caplog):
     assert torch.equal(there.weight.mask, torch.eye(2))
     assert (there.weight.owner, there.weight.skips, there.bias.group) == (there, True, "biases")
     assert "without its attribute lock" in caplog.text
+    assert not hasattr(there.bias, "grad_sample")
+
+
+class Slotted(nn.Parameter):
+    __slots__ = ("scale",)
+
+
+def test_a_parameter_whose_class_cannot_be_restored_gets_a_warning(caplog):
+    forget_warnings()
+    assert send(Slotted(torch.ones(1))).tolist() == [1]
+    assert "Slotted has arrived as a plain Parameter" in caplog.text
 
 
 class Image(torch.Tensor):

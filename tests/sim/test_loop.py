@@ -275,6 +275,25 @@ def test_time_passes_while_a_cancelled_task_group_of_asyncio_waits_for_its_tasks
     assert rc.simulate(main, instant_steps=20_000) == pytest.approx(1 + cleanup_s)
 
 
+def test_thousands_of_tasks_are_each_cancelled_when_they_leave_a_shield() -> None:
+    late = []
+
+    async def finish(number: int) -> None:
+        with anyio.CancelScope(shield=True):
+            await anyio.sleep(2 + number / 100)
+        await anyio.sleep(0.001)
+        late.append(number)
+
+    async def main() -> None:
+        with anyio.move_on_after(1):
+            async with anyio.create_task_group() as tasks:
+                for number in range(1_500):
+                    tasks.start_soon(finish, number)
+
+    rc.simulate(main)
+    assert not late
+
+
 def test_a_task_that_ignores_every_cancellation_is_noticed() -> None:
     ends = False
 

@@ -10,28 +10,38 @@ from __future__ import annotations
 import dis
 import hashlib
 import inspect
+import logging
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
-from itertools import islice, pairwise
-from pathlib import Path
+from enum import Enum
+from functools import cache, partial
+from itertools import islice
+from pathlib import Path, PurePath
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from rolecall.app.importing import own_file, references
 from rolecall.core.channels import Channel
 from rolecall.core.files import script_name
 from rolecall.core.notices import warn_once
 
+logger = logging.getLogger(__name__)
 _TORCH_SETTINGS: Final = {
     "torch:set_default_dtype": ("get_default_dtype", "torch.float32"),
     "torch:set_float32_matmul_precision": ("get_float32_matmul_precision", "highest"),
     "torch:use_deterministic_algorithms": ("are_deterministic_algorithms_enabled", "False"),
 }
 """The function that reads each, and its default."""
-_SAMPLE: Final = 1_000
+_WRAPPERS: Final = (
+    (partial, ("func", "args", "keywords")),
+    (Channel, ("handler",)),
+    (staticmethod | classmethod | type(cache(int)), ("__wrapped__",)),
+    (property, ("fget",)),
+)
+_MUTATORS: Final = ("add", "append", "extend", "setdefault", "update")
+_SAMPLE: Final = 100
 """How many items of a container, or values of an array, count."""
 _DEPTH: Final = 4
 _PATHS_LIMIT: Final = 2_000
@@ -41,6 +51,14 @@ _first_use: Final[dict[Path, tuple[object, int]]] = {}
 
 def hash_definitions(tree: dict[str, Any]) -> dict[str, str]:
     """Return a hash for each value that the user's code in an application reads, by a path such as `train:args.lr`."""
+    try:
+        return _hash_all(tree)
+    except Exception:  # unusual objects must not stop a run for the sake of a warning
+        logger.debug("the application's code cannot be inspected", exc_info=True)
+        return {}
+
+
+def _hash_all(tree: dict[str, Any]) -> dict[str, str]:
     walk, names = _Walk(), dict.fromkeys(name for _, name in references(tree) if ":" in name)
     own = [name for name in names if own_file(name.partition(":")[0]) is not None]
     for name in own:
@@ -57,8 +75,12 @@ def hash_definitions(tree: dict[str, Any]) -> dict[str, str]:
 def list_differences(expected: Mapping[str, str]) -> list[str]:
     """Return the paths whose values have another hash in this process, in the modules that it has imported."""
     values = {path: _look_up(path) for path in expected if _find_module(path.partition(":")[0]) is not None}
-    caches = {path for path, value in values.items() if type(value) in (dict, list, set) and not value}
-    return [path for path, value in values.items() if path not in caches and _hash(value) != expected[path]]
+    return [path for path, value in values.items() if not _is_cache(value) and _hash(value) != expected[path]]
+
+
+def _is_cache(value: Any) -> bool:
+    """Return whether a value is an empty container, which each process presumably fills by itself."""
+    return _is(value, dict | list | set) and not value
 
 
 def _warn_if_edited(name: str) -> None:
@@ -110,9 +132,11 @@ class _Walk:
         """Record the value at a path, and note the code in it."""
         if path in self._hashes or path in self._holders or len(self._hashes) + len(self._holders) >= _PATHS_LIMIT:
             return
-        if isinstance(value, ModuleType):
+        if _is(value, ModuleType):
             if own_file(value.__name__) is not None:
                 self._holders[f"{_name_module(value.__name__)}:"] = value
+            return
+        if _is_cache(value):
             return
         self._hashes[path] = _hash(value, self._note)
         if _has_settings(value) and path.count(".") < _DEPTH:
@@ -127,8 +151,9 @@ class _Walk:
                 code = self._waiting.pop()
                 self._follow_class(code) if inspect.isclass(code) else self._follow_function(code)
             for prefix, holder in list(self._holders.items()):
-                for name in sorted(self._named & vars(holder).keys()):
-                    self.read(prefix + name, vars(holder)[name])
+                attributes = vars(holder) if _is(holder, type) else object.__getattribute__(holder, "__dict__")
+                for name in sorted(self._named & attributes.keys()):
+                    self.read(prefix + name, attributes[name])
         last = {path: path.replace(":", ".").rpartition(".")[2] for path in self._hashes}
         return {path: found for path, found in self._hashes.items() if last[path] not in self._written}
 
@@ -145,7 +170,7 @@ class _Walk:
         if is_named:
             self._holders[f"{path}."] = class_
         for name, value in list(vars(class_).items()):
-            if is_named and (not name.startswith("_") or isinstance(value, FunctionType)):  # libraries cache in others
+            if is_named and (not name.startswith("_") or type(value) is FunctionType):  # libraries cache in others
                 self.read(f"{path}.{name}", value)
             else:
                 _hash(value, self._note)
@@ -153,13 +178,23 @@ class _Walk:
     def _follow_function(self, function: FunctionType) -> None:
         module = _name_module(str(function.__globals__.get("__name__")))
         is_own = own_file(module) is not None  # a library's decorator only takes the name of the user's function
-        for before, step in pairwise(_list_instructions(function.__code__)) if is_own else ():
-            if step.opname == "STORE_GLOBAL" or (step.opname == "STORE_ATTR" and not before.argrepr.endswith("self")):
-                self._written.add(step.argval)
+        steps = list(_list_instructions(function.__code__)) if is_own else []
+        for earlier, before, step in zip([*steps[:1], *steps], steps, steps[1:], strict=False):
+            if (name := _find_written(earlier, before, step)) is not None:
+                self._written.add(name)
             elif step.opname in ("LOAD_ATTR", "LOAD_METHOD") and not step.argval.startswith("__"):
                 self._named.add(step.argval)
             elif step.opname == "LOAD_GLOBAL" and step.argval in function.__globals__ and step.argval[:2] != "__":
                 self.read(f"{module}:{step.argval}", function.__globals__[step.argval])
+
+
+def _find_written(earlier: dis.Instruction, before: dis.Instruction, step: dis.Instruction) -> str | None:
+    """Return the global or the attribute that the last of three instructions changes; those of `self` do not count."""
+    if step.opname == "STORE_GLOBAL" or (step.opname == "STORE_ATTR" and not before.argrepr.endswith("self")):
+        return str(step.argval)
+    is_mutating = step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in _MUTATORS
+    container = earlier if step.opname == "STORE_SUBSCR" else before if is_mutating else None
+    return str(container.argval) if container is not None and container.opname in ("LOAD_GLOBAL", "LOAD_ATTR") else None
 
 
 def _name_module(name: str) -> str:
@@ -182,60 +217,79 @@ def _has_settings(value: Any) -> bool:
 # ------------------------------------------------------------------------------------------------------------- hashing
 
 
+def _is(value: Any, kinds: Any) -> bool:
+    """Do what `isinstance` does, except that it would evaluate a lazy proxy."""
+    return issubclass(type(value), kinds)
+
+
 def _hash(value: Any, note: Callable[[Any], None] = lambda code: None) -> str:
     """Return a hash of a value that is equal in all processes; `note` gets the classes and functions in it."""
-    left = 100 * _SAMPLE
+    left = 10 * _SAMPLE
 
     def describe(value: Any, depth: int) -> Any:
         nonlocal left
         left -= 1
         if depth > _DEPTH or left < 0:
             return None
-        inner = partial(describe, depth=depth + 1)
-        if isinstance(value, FunctionType) or inspect.isclass(value):
-            note(value)
-        else:
-            note(type(value))
-        return _describe(value, inner)
+        note(value if _is(value, FunctionType | type) else type(value))
+        return _describe(value, partial(describe, depth=depth + 1))
 
     try:
         return hashlib.blake2b(repr(describe(value, 0)).encode(errors="replace"), digest_size=8).hexdigest()
-    except Exception:  # of a lazy or a broken object, which the run may never use
+    except Exception:  # of an unusual object, which the run may never use
         return ""
 
 
 def _describe(value: Any, inner: Callable[[Any], Any]) -> Any:
-    kind, torch, numpy = type(value), sys.modules.get("torch"), sys.modules.get("numpy")
-    if kind in (type(None), bool, int, float, bytes, str):
-        return "a path" if kind is str and value.startswith(os.sep) else value  # which differs in a container
-    if inspect.isclass(value):
-        return value.__qualname__
+    kind = type(value)
+    if kind in (type(None), bool, int, float):
+        return value
+    if kind is str or _is(value, PurePath):
+        text = str(value)
+        return "a path" if text.startswith(os.sep) else (len(text), text[: 10 * _SAMPLE])  # it differs in a container
+    if kind is bytes:
+        return len(value), value[: 10 * _SAMPLE]
+    if _is(value, type | Enum):
+        return value.name if _is(value, Enum) else value.__qualname__
     if kind is FunctionType:  # not its bytecode, which pytest rewrites and releases of Python change
         cells = [cell.cell_contents for cell in value.__closure__ or ()]
         held = [inner(each) for each in (value.__defaults__, value.__kwdefaults__, *cells)]
         return (value.__code__.co_firstlineno, held) if own_file(str(value.__module__)) else value.__qualname__
-    if isinstance(value, partial):
-        return [inner(part) for part in (value.func, value.args, value.keywords)]
-    for wrapper, attribute in ((Channel, "handler"), (staticmethod | classmethod, "__func__"), (property, "fget")):
-        if isinstance(value, wrapper):
-            return inner(getattr(value, attribute))
-    if isinstance(value, list | tuple):
-        return len(value), [inner(item) for item in value[:_SAMPLE]]
-    if isinstance(value, dict | set | frozenset):  # the order of a set differs between processes
-        items = value.items() if isinstance(value, dict) else value
-        is_plain = all(type(key) in (str, int) for key in islice(value, 100 * _SAMPLE))
-        chosen = sorted(items, key=_first)[:_SAMPLE] if is_plain or len(value) <= _SAMPLE else []
-        return len(value), sorted(repr(inner(item)) for item in chosen)
-    if torch is not None and isinstance(value, torch.nn.Module):
-        return [inner(tensor) for tensor in islice(value.parameters(), 10)]
-    if torch is not None and isinstance(value, torch.Tensor):
-        return tuple(value.shape), value.detach().reshape(-1)[:: value.numel() // _SAMPLE + 1].tolist()
-    if numpy is not None and isinstance(value, numpy.ndarray | numpy.generic) and value.dtype != object:
-        return value.shape, numpy.asarray(value).flat[:: value.size // _SAMPLE + 1].tolist()
-    if (wrapped := inspect.getattr_static(value, "__wrapped__", None)) is not None:
-        return inner(wrapped)
-    return "missing" if value is _MISSING else kind.__qualname__
+    if _is(value, dict | set | frozenset):
+        return len(value), [inner(item) for item in _sample_items(value)]
+    if (parts := _list_parts(value)) is not None:
+        return len(parts), [inner(part) for part in parts[:_SAMPLE]]
+    return "missing" if value is _MISSING else _sample_array(value) or kind.__qualname__
 
 
-def _first(item: Any) -> str:
-    return str(item[0] if type(item) is tuple and item else item)
+def _sample_items(value: Any) -> list[Any]:
+    """Return some items of a dict or a set, whatever their order: that of a set differs between processes."""
+    if len(value) > 100 * _SAMPLE or not all(type(key) in (str, int) for key in value):
+        return list(islice(value.items(), _SAMPLE)) if _is(value, dict) else []
+    keys = sorted(value, key=repr)[:_SAMPLE]
+    return [(key, value[key]) for key in keys] if _is(value, dict) else keys
+
+
+def _list_parts(value: Any) -> Sequence[Any] | None:
+    """Return what a sequence, a wrapper, a module of torch or a record with slots consists of."""
+    kind, torch = type(value), sys.modules.get("torch")
+    if _is(value, list | tuple):
+        return cast("Sequence[Any]", value)
+    if torch is not None and _is(value, torch.nn.Module):
+        return list(islice(value.parameters(), 10))
+    for wrapper, attributes in _WRAPPERS:
+        if _is(value, wrapper):
+            return [getattr(value, name) for name in attributes]
+    fields = getattr(kind, "__struct_fields__", None) or getattr(kind, "__dataclass_fields__", None)
+    return [getattr(value, name) for name in fields] if fields and not kind.__dictoffset__ else None
+
+
+def _sample_array(value: Any) -> tuple[Any, ...] | None:
+    """Return the shape and some values of an array or a tensor, without copying a view."""
+    torch, numpy = sys.modules.get("torch"), sys.modules.get("numpy")
+    if torch is not None and _is(value, torch.Tensor):
+        at = torch.arange(0, value.numel(), value.numel() // _SAMPLE + 1, device=value.device)
+        return tuple(value.shape), value.detach().take(at).tolist()
+    if numpy is not None and _is(value, numpy.ndarray | numpy.generic) and not value.dtype.hasobject:
+        return value.shape, numpy.asarray(value).flat[:: value.size // _SAMPLE + 1].tobytes()[: 16 * _SAMPLE]
+    return None

@@ -152,11 +152,12 @@ def _find(name: str, search: Sequence[str] = ()) -> Any:
     try:
         return _attribute(module, qualname)
     except AttributeError:
+        if _is_defined_inside(module, qualname):
+            hint = 'Move its definition to the top level: an import skips what is under `if __name__ == "__main__":`'
+            raise NotFound(f"the module {module_name} has no {qualname!r}", hint) from None
         own = _own_names(module)
         near = nearest(qualname, own) or nearest(qualname, vars(module))  # which has what it imports, too
         hint = near or f"It has {', '.join(own[:12]) or 'nothing'}"
-        if _is_defined_inside(module, qualname):
-            hint = 'Move its definition to the top level: an import skips what is under `if __name__ == "__main__":`'
         raise NotFound(f"the module {module_name} has no {qualname!r}", hint) from None
 
 

@@ -7,6 +7,7 @@ imported by, which a node's import policy checks beforehand.
 from __future__ import annotations
 
 import functools
+import re
 import sys
 import types
 from collections.abc import Callable, Mapping
@@ -38,6 +39,7 @@ from rolecall.wire.serialization.objects import (
 
 FOLDED: Final = "folded"
 _ARRAYS: Final = ("array", "scalar", "tensor", "attributes")
+_GRAD: Final = re.compile(r"^grad_sample|_grad$")
 
 
 def packed(value: Any, most_arrays: int = DEFAULT_LIMITS.tensors) -> list[Any]:
@@ -117,7 +119,8 @@ class _Packer(ObjectPacker):
     def _add_attributes(self, tensor: Any, entry: list[Any]) -> list[Any]:
         """Return the entry of a tensor with its subclass and all its attributes, as far as they can be sent."""
         flags = entry[5] if len(entry) > 5 else {}
-        extras = {name: item for name, item in vars(tensor).items() if name not in flags}
+        # Like `grad`, what a backward pass has left stays here, such as the `grad_sample` of Opacus.
+        extras = {name: item for name, item in vars(tensor).items() if name not in flags and not _GRAD.search(name)}
         if type(tensor).__module__.partition(".")[0] != "torch":
             extras = {"__class__": type(tensor)} | extras
         if entry[4] and is_permuted(tensor.shape, tensor.stride()):  # a parameter, such as one in `channels_last`

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from importlib import import_module
 from math import inf
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import anyio
 import anyio.from_thread
@@ -93,8 +93,9 @@ def run_in_scope(scope: object, function: Callable[..., T], args: tuple[Any, ...
 # --------------------------------------------------------------------------------------------------------- simulations
 
 _THREAD_METHODS: Final = ("run_sync_in_worker_thread", "run_sync_from_thread", "run_async_from_thread")
-_PAUSED_RETRIES: Final = range(1_000, 1_080)
-"""The attempts to cancel a scope that a growing pause follows, three hours in all. Later ones end in `Endless`."""
+_RETRIES: Final = 1_000
+_PAUSES: Final = 80
+"""After `_RETRIES` in a row, a cancellation is repeated with growing pauses, three hours in all; then at once again."""
 
 
 def run_inline(function: Callable[[], T]) -> T:
@@ -136,24 +137,31 @@ def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
     real_thread, real_call_back, real_await_back = (getattr(_backend.AsyncIOBackend, name) for name in _THREAD_METHODS)
 
     class SerialScope(_backend.CancelScope):  # type: ignore[misc, name-defined]
-        __slots__ = ("_hash", "_retries")
+        __slots__ = ("_hash", "_is_paused", "_pauses", "_retries")
 
         def __init__(self, *args: Any, **options: Any) -> None:
             super().__init__(*args, **options)
             loop: Any = asyncio._get_running_loop()
             self._hash: int = next(loop.serials) if isinstance(loop, virtual) else object.__hash__(self)
-            self._retries = 0
+            self._retries, self._pauses, self._is_paused = 0, 0, False
 
         def _deliver_cancellation(self, origin: Any) -> Any:
             # anyio retries at once until the tasks end, but `asyncio.TaskGroup` may need time to end its own.
             is_left = super()._deliver_cancellation(origin)
-            if is_left and origin is self and isinstance(loop := asyncio.get_running_loop(), virtual):
-                self._retries += 1
-                if self._retries in _PAUSED_RETRIES:
-                    self._cancel_handle.cancel()
-                    pause_s = 0.001 * 1.2 ** (self._retries - _PAUSED_RETRIES.start)
-                    self._cancel_handle: asyncio.Handle = loop.call_later(pause_s, self._deliver_cancellation, self)
+            if origin is self and isinstance(loop := asyncio.get_running_loop(), virtual):
+                self._retries = self._retries + 1 if is_left else 0
+                if self._retries >= _RETRIES and self._pauses < _PAUSES:
+                    cast(Any, self._cancel_handle).cancel()
+                    self._cancel_handle: object = None  # so that a task which leaves a shield is cancelled at once
+                    if not self._is_paused:
+                        self._is_paused = True
+                        loop.call_later(0.001 * 1.2**self._pauses, self._end_pause)
             return is_left
+
+        def _end_pause(self) -> None:
+            self._is_paused, self._pauses = False, self._pauses + 1
+            if self._cancel_handle is None:
+                self._deliver_cancellation(self)
 
         def __hash__(self) -> int:
             return self._hash

@@ -14,7 +14,7 @@ import rolecall as rc
 from rolecall.core.notices import forget_warnings
 
 SCRIPT = """
-import argparse, functools, logging, os, time
+import argparse, enum, functools, logging, os, time
 import numpy as np
 import rolecall as rc
 import settings
@@ -27,7 +27,15 @@ HERE = os.path.join(os.getcwd(), str(os.getpid()))
 SEEDED = np.random.default_rng(0).random(5000)
 NOISE = np.random.default_rng().random(5000)
 LOG = logging.getLogger("mine")
-CACHE, LOADED = {}, None
+CACHE, LOADED = {"pid": os.getpid()}, None
+Mode = enum.Enum("Mode", "FAST SLOW")
+MODE = Mode.FAST
+
+class Lazy:
+    def __getattribute__(self, name):
+        raise SystemExit("it was evaluated")
+
+LAZY = Lazy()
 
 @functools.cache
 def factor(by=1):
@@ -49,12 +57,12 @@ class Adder(rc.Role):
     async def add(self) -> float:
         Adder.calls += 1
         self.rate = args.rate
-        LOG.debug("%s", (NAMES, HERE, SEEDED, NOISE, load()))
+        LOG.debug("%s", (NAMES, HERE, SEEDED, NOISE, MODE, LAZY, load()))
         return self.rate * factor() + self.bias + offset() + settings.SHIFT
 
 if __name__ == "__main__":
     SCALE = UNUSED = args.rate = Adder.bias = Adder.calls = settings.SHIFT = settings.OTHER = 2
-    args.out = "b"
+    args.out, MODE = "b", Mode.SLOW
     load()
 
     def offset():
@@ -80,7 +88,7 @@ def test_a_script_is_told_once_what_differs_in_its_workers(tmp_path):
     (tmp_path / "settings.py").write_text("SHIFT = OTHER = 0\n")
     out = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, check=True).stdout
     [warning] = [line for line in out.splitlines() if "import your modules again" in line]
-    names = "settings.SHIFT, train.Adder.bias, train.NOISE, train.SCALE, train.args.rate, train.offset"
+    names = "settings.SHIFT, train.Adder.bias, train.MODE, train.NOISE, train.SCALE, train.args.rate, train.offset"
     assert f"than this process: {names}. Pass" in warning
     assert "has no 'Inner'. Move its definition to the top level" in out
 

@@ -101,6 +101,22 @@ def test_a_called_task_restarts_from_a_safe_point_before_one_long_step():
     assert crash(make_called(Uneven), 12).states["a/boss"].total == TOTAL
 
 
+@pytest.mark.parametrize("steps", [10, 200])
+def test_a_called_task_that_idles_keeps_all_its_steps_in_a_restart(steps):
+    class Idling(Worker):
+        @rc.task(resumable=True)
+        async def add(self) -> int:
+            if self.state.n:  # it has been restarted
+                return self.state.n
+            for _ in range(steps):
+                await anyio.sleep(0.001)
+                self.state.n += 1
+                await self.safe_point()
+            return await anyio.sleep(1_000)
+
+    assert crash(make_called(Idling), 45).states["a/boss"].total == steps
+
+
 def test_a_called_task_resumes_from_a_safe_point_of_the_checkpoint(tmp_path):
     rc.run_sync(make_called(until=rc.config.StopAfter(10)), engine="sim", checkpoints=tmp_path)
     history = rc.run_sync(make_called(), engine="sim", checkpoints=tmp_path, resume="last")

@@ -45,8 +45,16 @@ class Worker(rc.Role):
 
 
 class Busy(Worker):
+    me: Busy = rc.one("worker")
+
     async def setup(self) -> None:
         await self.me.work.start(10**6)
+        await self.me.relay.start()
+
+    @rc.task(concurrent=True)
+    async def relay(self) -> None:
+        await anyio.sleep(0.2)
+        await self.me.relay.start()
 
 
 class Caller(rc.Role):
@@ -107,6 +115,20 @@ def test_a_stop_is_no_failure_of_a_main_routine_that_waits_for_a_task(has_checkp
         handle.stop.set()
 
     assert run("", stop, checkpoints=tmp_path if has_checkpoints else None).status == "stopped"
+
+
+def test_a_stop_does_not_hide_another_failure_of_a_main_routine():
+    class Leaving(Worker):
+        @rc.task(resumable=True)
+        async def job(self, how: str) -> None:
+            await anyio.sleep(0.5)
+            raise rc.errors.RoleLost("c/other", "it has crashed", "unknown")
+
+    async def stop(handle):
+        handle.stop.set()
+
+    with pytest.raises(rc.errors.ApplicationFailed, match="it has crashed"):
+        run("any", stop, Leaving)
 
 
 @pytest.mark.parametrize(("how", "warns"), [("loops", True), ("in turn", False), ("start", False)])

@@ -28,6 +28,7 @@ from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import FOREVER, HostedRole
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.runtime.messaging.directory import NATIVE
+from rolecall.runtime.messaging.invocation import WHY_PARKED
 
 if TYPE_CHECKING:
     from anyio.abc import TaskGroup
@@ -195,8 +196,8 @@ class Routines:
 
     def main_ended(self, role: RoleId, phase: str, error: Exception | None, policy: str | None) -> None:
         """Judge the end of a main routine, or the loss of a role in a move."""
-        if phase == "main" and self._run.stop.is_set() and isinstance(error, errors.RoleLost | errors.QuorumMissed):
-            # The stop has ended a task that it was waiting for.
+        is_lost_call = phase == "main" and isinstance(error, errors.RoleLost | errors.QuorumMissed)
+        if error is not None and is_lost_call and self._run.stop.is_set() and WHY_PARKED in str(error):
             self._run.disruption = f"{role}.main failed while the run was stopping: {errors.summary_of(error)}"
         elif error is not None:
             self._fail(role, phase, error, policy)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Final
+from weakref import ref
 
 from rolecall.core.context import CURRENT
 from rolecall.core.notices import warn_once
@@ -21,25 +22,25 @@ class ConcurrentLoops:
     __slots__ = ("_tasks",)
 
     def __init__(self) -> None:
-        self._tasks: dict[Invocation | RoleInstance, list[asyncio.Task[object]]] = {}
+        self._tasks: dict[Invocation | str, list[ref[asyncio.Task[object]]]] = {}
         """The running tasks of each routine, in the order of their first safe points."""
 
     def clear(self) -> None:
-        """Release the roles of a run that has ended."""
+        """Forget a run that has ended."""
         self._tasks.clear()
 
     def pass_safe_point(self, instance: RoleInstance, routine: str) -> None:
         """Warn if the current task passes another safe point while a later one of its routine is still running."""
         call, task, role_class = CURRENT.get(), asyncio.current_task(), type(instance.role)
-        if call is None and not is_packaged(role_class.main):  # or the mains of extensions, which end one by one
-            tasks = self._tasks.setdefault(instance, [])
+        if call is None and not is_packaged(role_class.main):  # ours runs those of extensions, and parks each by itself
+            known = self._tasks.setdefault(routine, [])
         elif isinstance(call, Invocation) and call.target.options.resumable and not is_packaged(role_class):
             if call not in self._tasks:
                 call.released().add_done_callback(lambda _: self._tasks.pop(call, None))
-            tasks = self._tasks.setdefault(call, [])
+            known = self._tasks.setdefault(call, [])
         else:
             return
-        tasks[:] = [each for each in tasks if not each.done()]
+        tasks = [each for found in known if (each := found()) is not None and not (each.done() or each.cancelling())]
         if task in tasks[:-1]:
             warn_once(
                 f"{routine} awaits safe_point() in several tasks at once. A checkpoint, pause or move can catch the "
@@ -47,4 +48,4 @@ class ConcurrentLoops:
                 f"concurrent loops of {role_class.__qualname__}",
             )
         elif task is not None and task not in tasks and len(tasks) < _FOLLOWED:
-            tasks.append(task)
+            known[:] = map(ref, (*tasks, task))

@@ -17,9 +17,11 @@ from rolecall.core.context import CURRENT
 from rolecall.core.ids import RoleId
 from rolecall.runtime.hosting.role_host import RoleInstance, RoleSnapshot
 from rolecall.runtime.messaging.invocation import RUNNING, Invocation
+from rolecall.wire import size_bytes
 
 RENEW_S: Final = 2.0
-"""The least time between two snapshots of a task."""
+RENEW_BYTES: Final = 16 << 20
+"""Within `RENEW_S`, a task gets one snapshot, and more until they have this size; each counts at least a 64th."""
 
 
 def count_handled(instance: RoleInstance) -> int:
@@ -37,7 +39,10 @@ class _Step:
     instance: RoleInstance
     call: Invocation
     saved: RoleSnapshot[Any, Any] | None = None
-    saved_s: float = -inf
+    period_s: float = -inf
+    bytes_left: int = 0
+    expires_s: float = inf
+    """After a safe point without a snapshot, the task may idle, and must not lose what it has done before."""
     messages: int = 0
 
 
@@ -50,17 +55,22 @@ class TaskSteps:
         self._steps: dict[RoleId, _Step] = {}
 
     def pass_safe_point(self, instance: RoleInstance) -> None:
-        """Take a snapshot at a safe point of the current call, unless it has a recent one."""
+        """Take a snapshot at a safe point of the current call, unless its recent ones have been costly."""
         call, now_s = CURRENT.get(), anyio.current_time()
         if not (isinstance(call, Invocation) and call.target.options.resumable and instance.node.cache.takes_snapshots):
             return
         if (step := self._find(instance.id)) is None:
             step = self._steps[instance.id] = _Step(instance, call)
             call.released().add_done_callback(lambda _: self._find(instance.id))  # which releases the snapshot
-        if now_s - step.saved_s >= RENEW_S and _is_alone(instance):
-            step.saved, step.saved_s = None, now_s  # or two would be in memory
+        if now_s - step.period_s >= RENEW_S:
+            step.period_s, step.bytes_left = now_s, RENEW_BYTES
+        if step.bytes_left > 0 and _is_alone(instance):
+            step.saved, step.expires_s = None, inf  # or two would be in memory
             with suppress(Exception):  # the next request meets the error again, and reports it
                 step.saved, step.messages = instance.snapshot(), _count_exchanged(instance)
+            step.bytes_left -= RENEW_BYTES if step.saved is None else max(_measure(step.saved), RENEW_BYTES // 64)
+        else:
+            step.expires_s = min(step.expires_s, now_s + 2 * RENEW_S)
 
     def _find(self, role: RoleId) -> _Step | None:
         if (step := self._steps.get(role)) is not None and step.call.state != RUNNING:
@@ -72,7 +82,12 @@ class TaskSteps:
         step = self._find(instance.id)
         if step is None or step.instance is not instance or step.saved is None or not _is_alone(instance):
             return instance.snapshot()
-        return step.saved if step.messages == _count_exchanged(instance) else instance.snapshot()
+        is_valid = step.messages == _count_exchanged(instance) and anyio.current_time() < step.expires_s
+        return step.saved if is_valid else instance.snapshot()
+
+
+def _measure(saved: RoleSnapshot[Any, Any]) -> int:
+    return sum(map(size_bytes, (saved.state, saved.extra, saved.elements, saved.attributes)))
 
 
 def _count_exchanged(instance: RoleInstance) -> int:

@@ -71,7 +71,7 @@ class FrozenWeights:
             else:
                 weights = self._find_working(module, device, keep=is_kept)
                 lent_copy = _copy_to(device, module, weights)
-            named = () if is_trial and not is_kept else lent_copy.named_parameters()  # or it is thrown away
+            named = lent_copy.named_parameters() if is_kept or not is_trial else ()  # a discarded trial needs no check
             frozen = {name: value.data for name, value in named if name not in self._changing}
             known = {name: self._checksums[name] for name in weights.keys() & self._checksums.keys()}
             before = known | _checksums_by_name({name: value for name, value in frozen.items() if name not in known})

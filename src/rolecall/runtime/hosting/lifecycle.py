@@ -7,14 +7,13 @@ import functools
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from itertools import takewhile
 from typing import Any, cast
 
 import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup
 
-from rolecall.core.context import CURRENT, chain, context_of
+from rolecall.core.context import CURRENT, Handling, chain, context_of
 from rolecall.core.declarations import Declarations
 from rolecall.core.errors import LifecycleError, NodeLost, Parked, RemoteError, RoleLost, RoleMoved, is_parked
 from rolecall.core.ids import RoleId
@@ -95,8 +94,8 @@ class RoleLifecycle(ABC):
     _scopes = OnUse(dict[anyio.CancelScope, None])
     _over = OnUse(LazyEvent)
     _main_paused = OnUse(LazyEvent)
-    started: dict[Invocation, None]
-    """The tasks and streams that the role has started, which end with it."""
+    started: dict[Invocation, Handling | None]
+    """The tasks and streams that the role has started, which end with it, and the handler that awaits each task."""
 
     def __init__(self, node: NodeContext, id: RoleId, declared: Declarations) -> None:
         self.node, self.id, self.declared = node, id, declared
@@ -535,15 +534,11 @@ class RoleLifecycle(ABC):
             mailbox.wake()
 
     def admits(self, message: Invocation) -> bool:
-        """Return whether a message may be handled now: while pausing, only if a running handler may wait for it."""
+        """Return whether a message may be handled now: while pausing, only if a running handler waits for it."""
         if self.takes_work or self.status is not Status.PAUSING:
             return self.takes_work
-        running = [call for call in self.running if call.state == RUNNING]
-        if not set(map(id, running)).isdisjoint(map(id, chain(message.parent))):
-            return True
-        # A task that the role has started has no chain. Two of them must not keep each other going.
-        earlier = set(takewhile(lambda call: call is not message, self.started))
-        return message.caller == self.id and any(call.caller != self.id or call in earlier for call in running)
+        running = {id(call) for call in self.running if call.state == RUNNING}
+        return any(id(call) in running for call in chain(message.parent or self.started.get(message)))
 
     def lost_error(self, effect: str) -> RoleLost:
         """Return the error for those who reach for this role after its end, or where it is no more."""

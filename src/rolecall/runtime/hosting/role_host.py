@@ -61,7 +61,6 @@ from rolecall.runtime.hosting.unsaved import mark_unsaved, warn_of_open_streams,
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import contained
-from rolecall.runtime.messaging.invocation import Invocation
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import admitted
 from rolecall.runtime.messaging.topics import LocalInbox, LocalTopic, QueueSubscription
@@ -172,7 +171,7 @@ class RoleInstance(ElementOwner):
         self.hosting = hosting
         self.mailboxes = _Mailboxes(self)
         self.proxies, self.watchers = {}, {}
-        self.started: dict[Invocation, None] = {}
+        self.started = {}
         self.arrived = False
         """Whether the role has come from another node."""
         self.was_saved = False

@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from rolecall.core.channels import Channel, Inbox
+from rolecall.core.context import Handling
 from rolecall.core.declarations import Declarations
 from rolecall.core.errors import ConfigError, NotAChannel, RoleLost, RoleMoved, UnknownRole
 from rolecall.core.ids import RoleId, is_pattern, matches, natural_key, select
@@ -55,7 +56,7 @@ class LocalRole(RoleServices, Protocol):
         """The mailboxes of its channels."""
 
     @property
-    def started(self) -> dict[Invocation, None]:
+    def started(self) -> dict[Invocation, Handling | None]:
         """The tasks and streams that the role has started, which end with it."""
 
     def topic(self, topic: Topic[Any]) -> LocalTopic[Any]:

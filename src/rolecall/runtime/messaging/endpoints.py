@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Hashable, Iterable, Mapping
+from collections.abc import AsyncIterator, Hashable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from math import inf
 from typing import Any, Final, Generic, ParamSpec, TypeVar
 
@@ -36,6 +37,7 @@ from rolecall.runtime.messaging.invocation import (
     stopped,
     yield_to_deadline,
 )
+from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import Items, admitted
 from rolecall.runtime.messaging.topics import QueueSubscription
 from rolecall.runtime.messaging.tracing import record_waiting
@@ -242,7 +244,7 @@ class Handle(TaskHandle[T, Any], Generic[T]):
 
     async def result(self) -> T:
         if not self._future.done():
-            with record_waiting(self._host, self._invocation.target.name, self.role):
+            with self._waiting():
                 await asyncio.wait([self._future])
         self._told = True
         if self._future.cancelled():
@@ -256,8 +258,24 @@ class Handle(TaskHandle[T, Any], Generic[T]):
         return self
 
     async def __anext__(self) -> Any:
-        with record_waiting(self._host, self._invocation.target.name, self.role):
+        with self._waiting():
             return await anext(self._reports)
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Record the wait, so that a pause of the role does not park a task that one of its handlers needs."""
+        host, call, handling = self._host, self._invocation, CURRENT.get()
+        is_own = handling is not None and self.role == host.id and call in host.started
+        if is_own:
+            host.started[call] = handling
+            if not host.takes_work and isinstance(call.target, Mailbox):
+                call.target.wake()
+        try:
+            with record_waiting(host, call.target.name, self.role):
+                yield
+        finally:
+            if is_own and host.started.get(call) is handling:
+                host.started[call] = None
 
     def __del__(self) -> None:
         if not self._told:

@@ -26,6 +26,7 @@ from rolecall.wire import Segment, WireLimits
 
 WHY_STOPPED = "it has stopped"
 """The reason of a role that has ended without an error."""
+WHY_PARKED = "it is being stopped, and the task ended at its safe point"
 CANCEL_WAIT_S = 1.0
 GRACE_S = 0.05
 PATIENT_TURNS = 20

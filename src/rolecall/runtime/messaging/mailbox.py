@@ -36,6 +36,7 @@ from rolecall.runtime.messaging.invocation import (
     ENDED,
     RUNNING,
     WAITING,
+    WHY_PARKED,
     CallTarget,
     Invocation,
     RoleServices,
@@ -462,6 +463,6 @@ class MailboxWorker:
         if invocation.cancel_asked:
             invocation.end_cancelled()
         elif self.mailbox.instance.draining:
-            invocation.mark_lost("it is being stopped, and the task ended at its safe point")
+            invocation.mark_lost(WHY_PARKED)
         else:
             self.mailbox.requeue(invocation)

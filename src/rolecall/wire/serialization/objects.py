@@ -29,6 +29,7 @@ from typing import Any, Final, cast
 import msgspec
 import numpy as np
 
+from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import name_dtype
 from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.devices import restore_device
@@ -198,7 +199,11 @@ def is_permuted(shape: Sequence[int], strides: Sequence[int]) -> bool:
 def _restore_attributes(tensor: Any, attributes: dict[str, Any]) -> None:
     if (strides := attributes.pop("__strides__", None)) is not None and is_permuted(tensor.shape, strides):
         tensor.data = tensor.data.new_empty_strided(tensor.shape, strides).copy_(tensor.data)
-    tensor.__class__ = attributes.pop("__class__", type(tensor))
+    class_ = attributes.pop("__class__", type(tensor))
+    try:
+        tensor.__class__ = class_
+    except TypeError:  # it has `__slots__`
+        warn_once(f"A tensor of {describe_object(class_)} has arrived as a plain {type(tensor).__name__}.")
     vars(tensor).update(attributes)
 
 

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import sysconfig
 from collections.abc import Callable, Iterator, Sequence
-from types import ModuleType, TracebackType
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, TracebackType
 from typing import Any, Final, Self, TypeAlias
 
 import anyio
@@ -100,7 +100,9 @@ def _used(named: list[str]) -> set[str]:
 def _homes(module: ModuleType) -> Iterator[str]:
     """Yield the modules that the global names of a module stand for, or come from."""
     for value in vars(module).values():
-        home = value.__name__ if isinstance(value, ModuleType) else getattr(value, "__module__", None)
+        kind = type(value)  # `isinstance` and `getattr` would evaluate a lazy proxy
+        named = value if issubclass(kind, type | FunctionType | BuiltinFunctionType | MethodType) else kind
+        home = value.__name__ if issubclass(kind, ModuleType) else getattr(named, "__module__", None)
         if isinstance(home, str):
             yield home
 
