@@ -40,7 +40,7 @@ _WRAPPERS: Final = (
     (staticmethod | classmethod | type(cache(int)), ("__wrapped__",)),
     (property, ("fget",)),
 )
-_MUTATORS: Final = ("add", "append", "extend", "setdefault", "update")
+_MUTATORS: Final = ("add", "append", "clear", "extend", "load_state_dict", "pop", "setdefault", "sort", "update")
 _SAMPLE: Final = 100
 """How many items of a container, or values of an array, count."""
 _DEPTH: Final = 4
@@ -193,7 +193,8 @@ def _find_written(earlier: dis.Instruction, before: dis.Instruction, step: dis.I
     if step.opname == "STORE_GLOBAL" or (step.opname == "STORE_ATTR" and not before.argrepr.endswith("self")):
         return str(step.argval)
     is_mutating = step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in _MUTATORS
-    container = earlier if step.opname == "STORE_SUBSCR" else before if is_mutating else None
+    is_augmented = (step.opname, step.arg) == ("COPY", 2) and before.opname != "SWAP"  # as in `counts[key] += 1`
+    container = earlier if step.opname == "STORE_SUBSCR" or is_augmented else before if is_mutating else None
     return str(container.argval) if container is not None and container.opname in ("LOAD_GLOBAL", "LOAD_ATTR") else None
 
 

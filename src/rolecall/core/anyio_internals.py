@@ -93,9 +93,20 @@ def run_in_scope(scope: object, function: Callable[..., T], args: tuple[Any, ...
 # --------------------------------------------------------------------------------------------------------- simulations
 
 _THREAD_METHODS: Final = ("run_sync_in_worker_thread", "run_sync_from_thread", "run_async_from_thread")
-_RETRIES: Final = 1_000
+_RETRIES: Final = 100
 _PAUSES: Final = 80
 """After `_RETRIES` in a row, a cancellation is repeated with growing pauses, three hours in all; then at once again."""
+
+
+def _awaits_task_group(scope: Any) -> bool:
+    """Return whether a task within a cancel scope is waiting at the end of an `asyncio.TaskGroup`."""
+    for task, _ in list_tasks(scope, inf):
+        coroutine = task.get_coro()
+        while (code := getattr(coroutine, "cr_code", None)) is not None:
+            if code is asyncio.TaskGroup.__aexit__.__code__:
+                return True
+            coroutine = coroutine.cr_await
+    return False
 
 
 def run_inline(function: Callable[[], T]) -> T:
@@ -150,7 +161,7 @@ def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
             is_left = super()._deliver_cancellation(origin)
             if origin is self and isinstance(loop := asyncio.get_running_loop(), virtual):
                 self._retries = self._retries + 1 if is_left else 0
-                if self._retries >= _RETRIES and self._pauses < _PAUSES:
+                if self._retries >= _RETRIES and self._pauses < _PAUSES and _awaits_task_group(self):
                     cast(Any, self._cancel_handle).cancel()
                     self._cancel_handle: object = None  # so that a task which leaves a shield is cancelled at once
                     if not self._is_paused:

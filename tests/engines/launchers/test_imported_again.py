@@ -28,6 +28,7 @@ SEEDED = np.random.default_rng(0).random(5000)
 NOISE = np.random.default_rng().random(5000)
 LOG = logging.getLogger("mine")
 CACHE, LOADED = {"pid": os.getpid()}, None
+COUNTS = {"adds": 0}
 Mode = enum.Enum("Mode", "FAST SLOW")
 MODE = Mode.FAST
 
@@ -56,6 +57,7 @@ class Adder(rc.Role):
     @rc.service
     async def add(self) -> float:
         Adder.calls += 1
+        COUNTS["adds"] += 1
         self.rate = args.rate
         LOG.debug("%s", (NAMES, HERE, SEEDED, NOISE, MODE, LAZY, load()))
         return self.rate * factor() + self.bias + offset() + settings.SHIFT

@@ -34,6 +34,9 @@ class Worker(rc.Role):
             await anyio.sleep(0.5)
         if how == "call":
             await self.me.work(8)
+        elif how == "twice":
+            handle = await self.me.work.start(8)
+            await asyncio.gather(handle.result(), asyncio.wait_for(handle.result(), 0.1), return_exceptions=True)
         elif how == "loops":
             await asyncio.gather(self.work(8), self.work(8))
         elif how == "in turn":
@@ -82,7 +85,7 @@ def run(how, control, worker=Worker, **options):
     )
 
 
-@pytest.mark.parametrize("how", ["start", "late", "call"])
+@pytest.mark.parametrize("how", ["start", "late", "call", "twice"])
 def test_a_pause_lets_a_task_finish_that_a_handler_of_its_role_waits_for(how):
     async def pause(handle):
         await handle.node("b").pause(rc.RoleId("b/worker"))

@@ -20,8 +20,9 @@ from rolecall.runtime.messaging.invocation import RUNNING, Invocation
 from rolecall.wire import size_bytes
 
 RENEW_S: Final = 2.0
-RENEW_BYTES: Final = 16 << 20
-"""Within `RENEW_S`, a task gets one snapshot, and more until they have this size; each counts at least a 64th."""
+"""The period in which a task gets at least one snapshot, and if it has only a small `rc.State`, up to `RENEWALS`."""
+RENEWALS: Final = 64
+SMALL_BYTES: Final = 256 << 10
 
 
 def count_handled(instance: RoleInstance) -> int:
@@ -40,7 +41,7 @@ class _Step:
     call: Invocation
     saved: RoleSnapshot[Any, Any] | None = None
     period_s: float = -inf
-    bytes_left: int = 0
+    renewals: int = 0
     expires_s: float = inf
     """After a safe point without a snapshot, the task may idle, and must not lose what it has done before."""
     messages: int = 0
@@ -55,7 +56,7 @@ class TaskSteps:
         self._steps: dict[RoleId, _Step] = {}
 
     def pass_safe_point(self, instance: RoleInstance) -> None:
-        """Take a snapshot at a safe point of the current call, unless its recent ones have been costly."""
+        """Take a snapshot at a safe point of the current call, unless it has had its share in this period."""
         call, now_s = CURRENT.get(), anyio.current_time()
         if not (isinstance(call, Invocation) and call.target.options.resumable and instance.node.cache.takes_snapshots):
             return
@@ -63,12 +64,12 @@ class TaskSteps:
             step = self._steps[instance.id] = _Step(instance, call)
             call.released().add_done_callback(lambda _: self._find(instance.id))  # which releases the snapshot
         if now_s - step.period_s >= RENEW_S:
-            step.period_s, step.bytes_left = now_s, RENEW_BYTES
-        if step.bytes_left > 0 and _is_alone(instance):
+            step.period_s, step.renewals = now_s, RENEWALS
+        if step.renewals > 0 and _is_alone(instance):
             step.saved, step.expires_s = None, inf  # or two would be in memory
             with suppress(Exception):  # the next request meets the error again, and reports it
                 step.saved, step.messages = instance.snapshot(), _count_exchanged(instance)
-            step.bytes_left -= RENEW_BYTES if step.saved is None else max(_measure(step.saved), RENEW_BYTES // 64)
+            step.renewals = step.renewals - 1 if step.saved is not None and _is_cheap(instance, step.saved) else 0
         else:
             step.expires_s = min(step.expires_s, now_s + 2 * RENEW_S)
 
@@ -86,8 +87,9 @@ class TaskSteps:
         return step.saved if is_valid else instance.snapshot()
 
 
-def _measure(saved: RoleSnapshot[Any, Any]) -> int:
-    return sum(map(size_bytes, (saved.state, saved.extra, saved.elements, saved.attributes)))
+def _is_cheap(instance: RoleInstance, saved: RoleSnapshot[Any, Any]) -> bool:
+    """Return whether a snapshot took little work; elements are inspected even if they have not changed."""
+    return not instance.declared.elements and saved.extra is None and size_bytes(saved.state) <= SMALL_BYTES
 
 
 def _count_exchanged(instance: RoleInstance) -> int:

@@ -94,8 +94,8 @@ class RoleLifecycle(ABC):
     _scopes = OnUse(dict[anyio.CancelScope, None])
     _over = OnUse(LazyEvent)
     _main_paused = OnUse(LazyEvent)
-    started: dict[Invocation, Handling | None]
-    """The tasks and streams that the role has started, which end with it, and the handler that awaits each task."""
+    started: dict[Invocation, list[Handling | None]]
+    """The tasks and streams that the role has started, which end with it, and the handlers that await each task."""
 
     def __init__(self, node: NodeContext, id: RoleId, declared: Declarations) -> None:
         self.node, self.id, self.declared = node, id, declared
@@ -538,7 +538,8 @@ class RoleLifecycle(ABC):
         if self.takes_work or self.status is not Status.PAUSING:
             return self.takes_work
         running = {id(call) for call in self.running if call.state == RUNNING}
-        return any(id(call) in running for call in chain(message.parent or self.started.get(message)))
+        waiters = (message.parent, *self.started.get(message, ()))
+        return any(id(call) in running for waiter in waiters for call in chain(waiter))
 
     def lost_error(self, effect: str) -> RoleLost:
         """Return the error for those who reach for this role after its end, or where it is no more."""

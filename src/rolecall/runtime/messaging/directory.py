@@ -56,7 +56,7 @@ class LocalRole(RoleServices, Protocol):
         """The mailboxes of its channels."""
 
     @property
-    def started(self) -> dict[Invocation, Handling | None]:
+    def started(self) -> dict[Invocation, list[Handling | None]]:
         """The tasks and streams that the role has started, which end with it."""
 
     def topic(self, topic: Topic[Any]) -> LocalTopic[Any]:

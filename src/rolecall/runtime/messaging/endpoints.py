@@ -227,7 +227,7 @@ class Handle(TaskHandle[T, Any], Generic[T]):
         self._invocation, self._host = invocation, host
         self._told = False
         self._reports = invocation.reports if invocation.reports is not None else Reports()
-        host.started[invocation] = None
+        host.started[invocation] = []
         future = invocation.future
         assert future is not None
         self._future: asyncio.Future[T] = future
@@ -265,17 +265,15 @@ class Handle(TaskHandle[T, Any], Generic[T]):
     def _waiting(self) -> Iterator[None]:
         """Record the wait, so that a pause of the role does not park a task that one of its handlers needs."""
         host, call, handling = self._host, self._invocation, CURRENT.get()
-        is_own = handling is not None and self.role == host.id and call in host.started
-        if is_own:
-            host.started[call] = handling
-            if not host.takes_work and isinstance(call.target, Mailbox):
-                call.target.wake()
+        waiters = host.started.get(call, [])
+        waiters.append(handling)
+        if not host.takes_work and self.role == host.id and isinstance(call.target, Mailbox):
+            call.target.wake()
         try:
             with record_waiting(host, call.target.name, self.role):
                 yield
         finally:
-            if is_own and host.started.get(call) is handling:
-                host.started[call] = None
+            waiters.remove(handling)
 
     def __del__(self) -> None:
         if not self._told:
@@ -340,7 +338,7 @@ class StreamReader(ItemStream[T], Generic[T]):
         invocation = request(
             host, self._channel.target(), self._args, self._kwargs, self._parent, self._deadline, items=self._items
         )
-        host.started[invocation] = None
+        host.started[invocation] = []
         if invocation.future is not None:
             invocation.future.add_done_callback(lambda done: host.started.pop(invocation, None))
         self._parent = None
