@@ -73,7 +73,8 @@ class FrozenWeights:
                 lent_copy = _copy_to(device, module, weights)
             named = lent_copy.named_parameters() if is_kept or not is_trial else ()  # a discarded trial needs no check
             frozen = {name: value.data for name, value in named if name not in self._changing}
-            known = {name: self._checksums[name] for name in weights.keys() & self._checksums.keys()}
+            # On other devices our own loop uses the working copy too, and a write by it must not be undone here.
+            known = {name: value for name, value in self._checksums.items() if name in weights and device == CPU}
             before = known | _checksums_by_name({name: value for name, value in frozen.items() if name not in known})
             changed = set[str]()
             try:
