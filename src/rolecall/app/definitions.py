@@ -24,7 +24,7 @@ from typing import Any, Final, cast
 
 from rolecall.app.importing import own_file, references
 from rolecall.core.channels import Channel
-from rolecall.core.files import script_name
+from rolecall.core.files import find_module, name_module
 from rolecall.core.notices import warn_once
 
 logger = logging.getLogger(__name__)
@@ -74,7 +74,7 @@ def _hash_all(tree: dict[str, Any]) -> dict[str, str]:
 
 def list_differences(expected: Mapping[str, str]) -> list[str]:
     """Return the paths whose values have another hash in this process, in the modules that it has imported."""
-    values = {path: _look_up(path) for path in expected if _find_module(path.partition(":")[0]) is not None}
+    values = {path: _look_up(path) for path in expected if find_module(path.partition(":")[0]) is not None}
     return [path for path, value in values.items() if not _is_cache(value) and _hash(value) != expected[path]]
 
 
@@ -87,7 +87,7 @@ def _warn_if_edited(name: str) -> None:
     """Warn if the file of a module has changed since a run of this process first used the module."""
     with suppress(OSError):
         if (file := own_file(name)) is not None:
-            spec, changed_ns = getattr(_find_module(name), "__spec__", None), file.stat().st_mtime_ns
+            spec, changed_ns = getattr(find_module(name), "__spec__", None), file.stat().st_mtime_ns
             if file not in _first_use or _first_use[file][0] is not spec:  # a reload makes a new one
                 _first_use[file] = spec, changed_ns
             elif _first_use[file][1] != changed_ns:
@@ -96,14 +96,10 @@ def _warn_if_edited(name: str) -> None:
                 )
 
 
-def _find_module(name: str) -> ModuleType | None:
-    return sys.modules.get("__main__" if name == script_name() else name)
-
-
 def _look_up(path: str) -> Any:
     """Return the value at a path, without running a property."""
     module, _, attributes = path.partition(":")
-    value: Any = _find_module(module)
+    value: Any = find_module(module)
     if path in _TORCH_SETTINGS:
         with suppress(RuntimeError):  # the precision has been set for single backends
             return str(getattr(value, _TORCH_SETTINGS[path][0])())
@@ -130,11 +126,11 @@ class _Walk:
 
     def read(self, path: str, value: Any) -> None:
         """Record the value at a path, and note the code in it."""
-        if path in self._hashes or path in self._holders or len(self._hashes) + len(self._holders) >= _PATHS_LIMIT:
+        if path in self._hashes or len(self._hashes) + len(self._holders) >= _PATHS_LIMIT:
             return
         if _is(value, ModuleType):
             if own_file(value.__name__) is not None:
-                self._holders[f"{_name_module(value.__name__)}:"] = value
+                self._holders[f"{name_module(value.__name__)}:"] = value
             return
         if _is_cache(value):
             return
@@ -165,7 +161,7 @@ class _Walk:
     def _follow_class(self, class_: type) -> None:
         for base in class_.__bases__:
             self._note(base)
-        path = f"{_name_module(class_.__module__)}:{class_.__qualname__}"
+        path = f"{name_module(class_.__module__)}:{class_.__qualname__}"
         is_named = _look_up(path) is class_
         if is_named:
             self._holders[f"{path}."] = class_
@@ -176,7 +172,7 @@ class _Walk:
                 _hash(value, self._note)
 
     def _follow_function(self, function: FunctionType) -> None:
-        module = _name_module(str(function.__globals__.get("__name__")))
+        module = name_module(str(function.__globals__.get("__name__")))
         is_own = own_file(module) is not None  # a library's decorator only takes the name of the user's function
         steps = list(_list_instructions(function.__code__)) if is_own else []
         for earlier, before, step in zip([*steps[:1], *steps], steps, steps[1:], strict=False):
@@ -196,10 +192,6 @@ def _find_written(earlier: dis.Instruction, before: dis.Instruction, step: dis.I
     is_augmented = (step.opname, step.arg) == ("COPY", 2) and before.opname != "SWAP"  # as in `counts[key] += 1`
     container = earlier if step.opname == "STORE_SUBSCR" or is_augmented else before if is_mutating else None
     return str(container.argval) if container is not None and container.opname in ("LOAD_GLOBAL", "LOAD_ATTR") else None
-
-
-def _name_module(name: str) -> str:
-    return (script_name() or name) if name == "__main__" else name
 
 
 def _list_instructions(code: CodeType) -> Iterator[dis.Instruction]:

@@ -28,7 +28,7 @@ from rolecall.app.spec import KeyPath, SourceMap
 from rolecall.core.disclosure import disclose
 from rolecall.core.elements import factories
 from rolecall.core.errors import ConfigError, nearest, summary_of
-from rolecall.core.files import script_name
+from rolecall.core.files import find_module, script_name
 from rolecall.core.import_guard import check_import, set_import_guard
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.syntax import parse_source
@@ -154,10 +154,10 @@ def _find(name: str, search: Sequence[str] = ()) -> Any:
     except AttributeError:
         if _is_defined_inside(module, qualname):
             hint = 'Move its definition to the top level: an import skips what is under `if __name__ == "__main__":`'
-            raise NotFound(f"the module {module_name} has no {qualname!r}", hint) from None
-        own = _own_names(module)
-        near = nearest(qualname, own) or nearest(qualname, vars(module))  # which has what it imports, too
-        hint = near or f"It has {', '.join(own[:12]) or 'nothing'}"
+        else:
+            own = _own_names(module)
+            near = nearest(qualname, own) or nearest(qualname, vars(module))  # which has what it imports, too
+            hint = near or f"It has {', '.join(own[:12]) or 'nothing'}"
         raise NotFound(f"the module {module_name} has no {qualname!r}", hint) from None
 
 
@@ -388,7 +388,7 @@ def modules(tree: dict[str, Any]) -> list[str]:
 
 def own_file(name: str) -> Path | None:
     """Return the file of an imported module that is no part of an installed package, of Python or of rolecall."""
-    found = getattr(sys.modules.get("__main__" if name == script_name() else name), "__file__", None)
+    found = getattr(find_module(name), "__file__", None)
     if found is None or name.partition(".")[0] == "rolecall":
         return None
     file = Path(found).absolute()

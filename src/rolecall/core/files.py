@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 from rolecall.core.errors import ConfigError
@@ -151,6 +152,16 @@ def open_standard_streams() -> None:
             setattr(sys, name, stream)
             if getattr(sys, f"__{name}__") is None:
                 setattr(sys, f"__{name}__", stream)
+
+
+def find_module(name: str) -> ModuleType | None:
+    """Return an imported module by the name that `name_module` gives it."""
+    return sys.modules.get("__main__" if name == script_name() else name)
+
+
+def name_module(name: str) -> str:
+    """Return the name of a module for other processes, where the script is not `__main__`."""
+    return (script_name() or name) if name == "__main__" else name
 
 
 def script_name() -> str | None:

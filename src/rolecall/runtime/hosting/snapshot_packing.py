@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from rolecall.core.files import script_name
+from rolecall.core.files import name_module, script_name
 from rolecall.core.groups import Group
 from rolecall.core.ids import RoleId
 from rolecall.core.role import Role
@@ -89,7 +89,7 @@ class SnapshotPacker(ObjectPacker):
 
     def name_of(self, value: Any) -> str:
         module, qualname = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
-        name = f"{(script_name() or module) if module == '__main__' else module}:{qualname}"
+        name = f"{name_module(str(module))}:{qualname}"
         if _look_up(name) != value:
             name = name_in_torch(value) or ""
         if not name:

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import inspect
 
 from rolecall.core.annotations import type_name
-from rolecall.core.files import script_name
+from rolecall.core.files import name_module
 
 
 class Names(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -267,7 +267,7 @@ def _is_object(cls: type) -> bool:
 def _name_of(cls: type) -> str:
     """Return the name of a class; one of the script that is run has the name by which others import the script."""
     module = cls.__module__
-    return f"{script_name() or module if module == '__main__' else module}:{cls.__qualname__}"
+    return f"{name_module(module)}:{cls.__qualname__}"
 
 
 @lru_cache(maxsize=4_096)

@@ -19,7 +19,7 @@ import msgspec
 
 from rolecall.app.importing import modules
 from rolecall.core.errors import ConfigError, RolecallError
-from rolecall.core.files import script_name
+from rolecall.core.files import find_module
 from rolecall.core.python_internals import list_interpreter_flags
 from rolecall.core.randomness import find_accelerator_type
 from rolecall.engines.launchers.fork.server import (
@@ -86,7 +86,7 @@ def _used(named: list[str]) -> set[str]:
     waiting = list(named)
     while waiting:
         name = waiting.pop()
-        module = sys.modules.get("__main__" if name == script_name() else name)
+        module = find_module(name)
         if name in seen or module is None or _package(name) == "rolecall":
             continue
         seen.add(name)
