@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
 import numpy as np
 import torch
@@ -27,6 +27,7 @@ from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run
 from rolecall.learn.pytorch.shared_state import find_shared_state
 from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_inputs
 
+T = TypeVar("T")
 Epoch: TypeAlias = Callable[[int], Sequence[Indices]]
 """Gives the batches of an epoch, from 0."""
 
@@ -45,6 +46,8 @@ class Batching:
 
     pool: ModulePool
     """Lends the copies that are tried; the model sets it."""
+    known_repairs = NO_REPAIRS
+    """What changes in all batches, before any trial; the model sets it."""
     parts = 1
     """How many of the loader's batches make one here, because the built-in loop accumulates them; the model sets it."""
 
@@ -133,14 +136,13 @@ class Batching:
             return False
         if self._needs_pairs is None:
             with self._trial_copy() as module:
-                self._needs_pairs = needs_pairs(module, sample_inputs(data, module, count=1))
+                self._needs_pairs = needs_pairs(module, self._sample(data, module, count=1))
         return self._needs_pairs
 
     def stream(self, data: Dataset, seed: int, step: int = 0, *, training: bool = True) -> DrawStream:
         """Return where training or testing draws from; batches numbered apart have a stream each."""
         if training not in self._draws:
-            with self._trial_copy() as module:
-                used = draws(module.train(training), sample_inputs(data, module, count=8))
+            used = self._try(data, lambda module, inputs: draws(module.train(training), inputs))
             policy = DrawPolicy.from_trial_pass(self._name_job(training), used)
             self._draws.setdefault(training, _choose_policy(policy, self._module) if used else policy)
         policy, has_items = self._draws[training], isinstance(data, ItemDataset)
@@ -183,10 +185,7 @@ class Batching:
         if self._writes_constants is None and (True in self.settings[1] or not constants_of(self._module)):
             self._writes_constants = False
         if self._writes_constants is None:
-            with self._trial_copy() as module:
-                before = checksums_of_constants(module)
-                draws(module.train(), sample_inputs(data, module, count=8))
-                self._writes_constants = checksums_of_constants(module) != before
+            self._writes_constants = self._try(data, _changes_constants)
         return self._writes_constants
 
     def find_repairs(self, data: Dataset) -> InputRepairs:
@@ -195,18 +194,19 @@ class Batching:
             return NO_REPAIRS
         kind = "items" if isinstance(data, ItemDataset) else "arrays"
         if kind not in self._repairs:
-            self._repairs[kind] = self._try_inputs(sample_inputs(data, self._module, count=8))
+            self._repairs[kind] = self._try_inputs(data)
         return self._repairs[kind]
 
-    def _try_inputs(self, inputs: Inputs) -> InputRepairs:
-        if isinstance(inputs, torch.Tensor) and inputs.is_floating_point():
-            return NO_REPAIRS
-        with self._trial_copy() as module, PrivateRandom(0).drawing(once=True), torch.no_grad():
-            moved = tree_map_only(torch.Tensor, lambda value: value.to(device_here(self._device)), inputs)
-            try:
-                return run_with_repairs(module.train(), moved)[1]
-            except Exception:  # training reports the error, with its own batch
-                return NO_REPAIRS
+    def _try_inputs(self, data: Dataset) -> InputRepairs:
+        def run_once(module: nn.Module, inputs: Inputs) -> InputRepairs:
+            with PrivateRandom(0).drawing(once=True), torch.no_grad():
+                return run_with_repairs(module.train(), inputs, self.known_repairs)[1]
+
+        with suppress(Exception):  # training reports the error, with its own batch
+            first = self._sample(data, self._module, count=1)
+            if not (isinstance(first, torch.Tensor) and first.is_floating_point()):
+                return self._try(data, run_once)
+        return self.known_repairs
 
     def allows_channels_last(self, data: Dataset) -> bool:
         """Return whether the module can be tested in that memory format.
@@ -219,8 +219,7 @@ class Batching:
             if not may_gain(self._module) or has_hooks(self._module):
                 self._allows_channels_last = False
             else:
-                with self._trial_copy() as module:
-                    self._allows_channels_last = try_channels_last(module, sample_inputs(data, module, count=8))
+                self._allows_channels_last = self._try(data, try_channels_last)
         return self._allows_channels_last
 
     def count_flops(self, data: Dataset) -> float | None:
@@ -228,7 +227,7 @@ class Batching:
         from rolecall.learn.pytorch.flops import count_flops
 
         with suppress(Exception):  # such as a module that only a function of the user's can call
-            inputs = sample_inputs(data, self._module, count=2)
+            inputs = self._sample(data, self._module, count=2)
             shapes = tuple(tuple(leaf.shape) for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor))
             if shapes not in self._flops:
                 self._flops[shapes] = None
@@ -247,7 +246,7 @@ class Batching:
             hint = "Name the head, as in TorchModel(Net, local='fc.*')"
             with self._trial_copy() as module:
                 try:
-                    watch, inputs = HeadWatch(module.eval()), sample_inputs(data, module, count=2)
+                    watch, inputs = HeadWatch(module.eval()), self._sample(data, module, count=2)
                     with PrivateRandom(0).drawing(once=True), torch.enable_grad():
                         outputs = run_with_repairs(module, inputs)[0]
                 except Exception:  # such as a module that only a function of the user's can call
@@ -260,9 +259,36 @@ class Batching:
             hint = f"Name the head: TorchModel(Net, local='{self._found_head}.*')"
             raise ConfigError(type(self._module).__name__, problem, hint=hint)
 
+    def _try(self, data: Dataset, trial: Callable[[nn.Module, Inputs], T]) -> T:
+        """Return the result of a trial with a copy of the module and a few samples, or raise its first error.
+
+        Samples of different sizes, and modules that are written for one at a time, work only in smaller batches.
+        """
+
+        def attempt(count: int) -> T:
+            with self._trial_copy() as module:
+                return trial(module, self._sample(data, module, count))
+
+        try:
+            return attempt(8)
+        except Exception:
+            for count in (2, 1):
+                with suppress(Exception):
+                    return attempt(count)
+            raise
+
+    def _sample(self, data: Dataset, module: nn.Module, count: int) -> Inputs:
+        return self.known_repairs.apply(sample_inputs(data, module, count))
+
     def _trial_copy(self) -> AbstractContextManager[nn.Module]:
         """Give a copy of the module on the chosen device: some layers have no kernel for the processor."""
         return self.pool.trial_copy(device_here(self._device))
+
+
+def _changes_constants(module: nn.Module, inputs: Inputs) -> bool:
+    before = checksums_of_constants(module)
+    draws(module.train(), inputs)
+    return checksums_of_constants(module) != before
 
 
 def _choose_policy(policy: DrawPolicy, module: nn.Module | None, *code: object) -> DrawPolicy:

@@ -265,18 +265,22 @@ class ArraySamples(TensorDataset):
     @cached_property
     def tensors(self) -> tuple[Any, ...]:  # type: ignore[override]
         """All samples and all labels."""
-        return self._reader.read(self._indices)
+        return self._read(self._indices)
 
     def __len__(self) -> int:
         return len(self._indices)
 
     def __getitem__(self, index: Any) -> Any:
         at = self._indices[to_numpy(index) if isinstance(index, torch.Tensor) else index]
-        return self._reader.read(at) if at.ndim else self.__getitems__([int(index)])[0]
+        return self._read(at) if at.ndim else self.__getitems__([int(index)])[0]
 
     def __getitems__(self, indices: list[int]) -> list[Any]:
         return list(zip(*self.read(indices), strict=True))
 
     def read(self, indices: list[int]) -> tuple[Any, ...]:
         """Return the samples and the labels of a batch."""
-        return self._reader.read(self._indices[indices])
+        return self._read(self._indices[indices])
+
+    def _read(self, batch: Indices) -> tuple[Any, ...]:
+        inputs, targets = self._reader.read(batch)
+        return inputs, self._reader.narrow(targets)

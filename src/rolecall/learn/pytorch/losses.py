@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from typing import Any, ClassVar, TypeAlias
 
@@ -15,7 +15,8 @@ from torch import nn
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.core.notices import warn_once
 from rolecall.learn.data.access import reveal
-from rolecall.learn.pytorch.language import is_causal_lm, is_transformers_model
+from rolecall.learn.pytorch.language import find_ctc_reduction, is_causal_lm, is_transformers_model
+from rolecall.learn.pytorch.reading import HALF_PRECISION, cast_floats, dtype_of
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -29,9 +30,12 @@ class Criterion:
     Accuracy is that of `Classes` where targets are whole numbers and the shapes fit, and NaN otherwise.
     """
 
-    _needs_tensor: ClassVar[bool] = False
+    needs_only_scores: ClassVar[bool] = False
+    """Whether the loss takes the tensor of scores, and nothing else of the outputs."""
     is_causal = False
     """Whether the module is a causal language model."""
+    dtype = torch.float32
+    """The module's dtype."""
     ignored_label: int | None = None
     """The label of samples that add nothing to the loss of a tensor of scores, if there is one."""
 
@@ -42,7 +46,7 @@ class Criterion:
 
     def __call__(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the loss; raise `CallerError`, which names shapes and dtypes, where the function fails."""
-        if self._needs_tensor:
+        if self.needs_only_scores:
             outputs = self._scores(outputs, targets)
         outputs, targets = self.fitted(outputs, targets)
         try:
@@ -85,6 +89,10 @@ class Criterion:
         """Return what `compared` does, for metrics that cannot shift labels themselves, as those of torchmetrics."""
         return self.compared(outputs, targets)
 
+    def compared_by_label(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        """Return what `compared` does, for metrics that take a row of scores for each label and no sequences."""
+        return self.compared(outputs, targets)
+
     def _single(self, value: torch.Tensor) -> torch.Tensor:
         if value.numel() != 1:
             raise self._error(f"it returned {list(value.shape)}. Return one number, such as the mean")
@@ -103,7 +111,9 @@ class Criterion:
 
     def fitted(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Return outputs and targets in the form that the function takes."""
-        return outputs, targets
+        if self.dtype not in HALF_PRECISION or getattr(scores(outputs), "dtype", None) == torch.float32:
+            return outputs, targets
+        return outputs, cast_floats(targets, self.dtype)
 
     def counted(self, outputs: Any, targets: Any, samples: int) -> float:
         """Return how much the mean loss of a batch of so many samples counts beside that of others."""
@@ -155,7 +165,7 @@ class Classes(Criterion):
     class, row, column), unless only the other fits. Labels equal to `ignore_index` (-100) count for nothing.
     """
 
-    _needs_tensor = True
+    needs_only_scores = True
 
     def __init__(self, name: str, function: Loss) -> None:
         super().__init__(name, function)
@@ -272,14 +282,31 @@ class OwnLoss(Criterion):
             return self._classes.hits(outputs, targets)
         if not isinstance(targets, torch.Tensor):
             return _NOTHING
-        by_token = self._has_token_scores and getattr(scores(outputs), "shape", ())[:-1] == targets.shape
-        return super().hits(outputs, targets) if targets.ndim == 1 or by_token else _NOTHING
+        return super().hits(outputs, targets) if targets.ndim == 1 or self._is_by_token(outputs, targets) else _NOTHING
 
     def compared(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
         if _part(outputs, "loss") is None:
             return self._classes.compared(outputs, targets)
         one_each = isinstance(targets, torch.Tensor) and targets.ndim == 1
         return super().compared(outputs, targets) if one_each else (scores(outputs), targets)
+
+    def compared_by_label(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        return (self._classes if self._is_by_token(outputs, targets) else self).compared(outputs, targets)
+
+    def _is_by_token(self, outputs: Any, targets: Any) -> bool:
+        shape = getattr(scores(outputs), "shape", ())
+        return self._has_token_scores and len(shape) > 2 and shape[:-1] == getattr(targets, "shape", None)
+
+
+class TranscriptLoss(OwnLoss):
+    """A module's own CTC loss, which has one value for each sample, however many labels that has."""
+
+    def __init__(self, *, is_sum: bool) -> None:
+        super().__init__()
+        self.is_sum = is_sum
+
+    def counted(self, outputs: Any, targets: Any, samples: int) -> float:
+        return samples
 
 
 class NextToken(Criterion):
@@ -313,6 +340,9 @@ class NextToken(Criterion):
     def shift_for_metrics(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
         return _shifted(outputs, targets) if isinstance(self._loss, OwnLoss) else self.compared(outputs, targets)
 
+    def compared_by_label(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        return self._loss.compared(*_shifted(outputs, targets))
+
 
 def _shifted(outputs: Any, targets: torch.Tensor) -> tuple[Any, torch.Tensor]:
     """Return the scores of each position beside the next label; prompt tuning has more positions before them."""
@@ -327,9 +357,13 @@ def _shifted(outputs: Any, targets: torch.Tensor) -> tuple[Any, torch.Tensor]:
 class Numbers(Criterion):
     """A loss between numbers; (n, 1) fits (n,), and nothing is broadcast."""
 
-    _needs_tensor = True
+    needs_only_scores = True
+    _widened: ClassVar[Container[torch.dtype]] = HALF_PRECISION
+    """Dtypes of outputs that are too coarse for the targets: in bfloat16, 2001 and 2003 are 2000."""
 
     def fitted(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        if outputs.dtype in self._widened:
+            outputs = outputs.float()
         if outputs.shape != targets.shape:
             if _without_ones(outputs) != _without_ones(targets):
                 raise self._misfit(outputs, targets, "Give each sample as many targets as the last layer has outputs")
@@ -348,6 +382,7 @@ class Logits(Numbers):
     """A loss between logits and labels 0 and 1, one or several a sample; accuracy is the share of labels."""
 
     threshold: ClassVar[float] = 0.0
+    _widened = ()
 
     def fitted(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         outputs, targets = super().fitted(outputs, targets)
@@ -390,8 +425,10 @@ _KINDS: dict[Any, type[Criterion]] = {
 
 def criterion_for(module: nn.Module, choice: str | Loss | None) -> Criterion:
     """Return the `criterion` of this choice for the outputs of a module."""
+    if choice is None and (reduction := find_ctc_reduction(module)) is not None:
+        return TranscriptLoss(is_sum=reduction == "sum")
     loss = OwnLoss(has_token_scores=is_transformers_model(module)) if choice is None else criterion(choice)
-    loss.is_causal = is_causal_lm(module)
+    loss.is_causal, loss.dtype = is_causal_lm(module), dtype_of(module)
     return loss
 
 

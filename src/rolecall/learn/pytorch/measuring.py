@@ -97,9 +97,12 @@ class Measurement:
         compared = _on_cpu(loss.compared(outputs, targets))
         for name, metric in self._objects.items():
             is_known = type(metric).__module__.startswith("torchmetrics.")
-            is_aligned = loss is not self._loss and is_known
-            found, wanted = _on_cpu(loss.shift_for_metrics(outputs, targets)) if is_aligned else compared
-            if (task := get_task(metric)) and isinstance(found, torch.Tensor) and found.is_floating_point():
+            found, wanted = compared
+            if (task := get_task(metric)) == "Multiclass":
+                found, wanted = _on_cpu(loss.compared_by_label(outputs, targets))
+            elif loss is not self._loss and is_known:
+                found, wanted = _on_cpu(loss.shift_for_metrics(outputs, targets))
+            if task and isinstance(found, torch.Tensor) and found.is_floating_point():
                 found = self._normalize(name, task, found, loss)
             elif name in self._widened:
                 found, wanted = tree_map_only(torch.Tensor, torch.Tensor.double, (found, wanted))
@@ -145,7 +148,11 @@ class Measurement:
     def _compute(self) -> dict[str, float]:
         found = {name: _called(name, partial(compute_value, metric)) for name, metric in self._objects.items()}
         for name, metric in self._functions.items():  # each gets its own copy, to which it may write
-            found[name] = _called(name, metric, *map(_joined, zip(*self._batches, strict=True)))
+            outputs, targets = zip(*self._batches, strict=True)
+            if targets[0] is None:
+                cure = "Name their column 'labels', or measure in evaluate=, which gets whole batches"
+                raise CallerError(f"metric {name!r}: the data have no labels. {cure}.")
+            found[name] = _called(name, metric, _joined(name, outputs), _joined(name, targets))
         return _to_numbers(found)
 
 
@@ -178,11 +185,15 @@ def _called(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
         raise CallerError(f"metric {name!r}: {summary_of(error).rstrip('.')}{given}.") from error
 
 
-def _joined(batches: tuple[Any, ...]) -> torch.Tensor:
+def _joined(name: str, batches: tuple[Any, ...]) -> torch.Tensor:
     """Return what a module made of all samples, or their targets."""
     if not isinstance(batches[0], torch.Tensor):
         found = f"found a {type(batches[0]).__name__}, and functions take outputs and targets that are tensors"
         raise CallerError(f"metrics: {found}. Give an object with update(outputs, targets) and compute().")
+    if (other := next((each for each in batches if each.shape[1:] != batches[0].shape[1:]), None)) is not None:
+        found = f"batches of the shapes {list(batches[0].shape)} and {list(other.shape)} cannot be joined"
+        cure = "Give an object with update(outputs, targets) and compute(), or, for a row of scores for each token,"
+        raise CallerError(f"metric {name!r}: {found}. {cure} give loss='cross_entropy'.")
     return torch.cat(batches)
 
 

@@ -18,7 +18,7 @@ from rolecall.core.randomness import ELEMENT_SEED, is_packaged, repeatable
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, count_epoch
-from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
+from rolecall.learn.data.items import LABELS, AnyDataset, dataset_of, loader_batch_size
 from rolecall.learn.model import (
     NO_TENSORS,
     Gradient,
@@ -139,10 +139,12 @@ class TorchModel:
         from rolecall.learn.pytorch.devices import checked_device
         from rolecall.learn.pytorch.entries import entries
         from rolecall.learn.pytorch.functions import checked_function
+        from rolecall.learn.pytorch.language import uses_labels_only_for_loss
         from rolecall.learn.pytorch.losses import criterion_for
         from rolecall.learn.pytorch.measuring import checked_metrics
         from rolecall.learn.pytorch.modules import draws_weights, made
         from rolecall.learn.pytorch.optimizers import check_optimizer, optimizer_factory
+        from rolecall.learn.pytorch.reading import InputRepairs
         from rolecall.learn.pytorch.stacking import train_together
         from rolecall.learn.pytorch.technique import technique
 
@@ -193,6 +195,9 @@ class TorchModel:
         has_lightning = self._is_tested_by_lightning or lightning.is_lightning_module(self._module)
         own = {mode: self._module if has_lightning else code for mode, code in modes if code}
         self._batching = Batching(self._module, uses_rng, own, self._device)
+        if self._loss.needs_only_scores and uses_labels_only_for_loss(self._module):  # its own loss may refuse them
+            self._batching.known_repairs = InputRepairs(dropped=LABELS)
+            self._technique = self._technique._replace(repairs=self._batching.known_repairs)
         self._batching.parts = 1 if True in own else accumulate
         self._reset()
         check_optimizer(self._optimizer, [*self._module.parameters()])

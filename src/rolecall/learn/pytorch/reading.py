@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, cached_property
+from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
@@ -19,7 +20,7 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import Dataset, Indices, as_numbers
 from rolecall.learn.data.items import LABELS, ItemDataset
 from rolecall.learn.pytorch.devices import CPU
-from rolecall.learn.pytorch.language import is_seq2seq
+from rolecall.learn.pytorch.language import is_seq2seq, is_transformers_model
 
 Inputs: TypeAlias = torch.Tensor | tuple[torch.Tensor, ...] | dict[str, torch.Tensor]
 
@@ -28,6 +29,7 @@ _REFUSED_COLUMN: Final = re.compile(
     r"(?:unexpected keyword argument|multiple values for (?:keyword )?argument) '(\w+)'"
 )
 _WRONG_DTYPE: Final = re.compile(r"\b(?:Long|Int|Short|Char|Byte|Bool|long|int|short|char|bool|int\d+)\b")
+HALF_PRECISION: Final = frozenset((torch.bfloat16, torch.float16))
 _FEWEST_PIXELS: Final = 16
 _DARKEST_IMAGE: Final = 16
 
@@ -71,7 +73,7 @@ def run_with_repairs(module: nn.Module, inputs: Inputs, repairs: InputRepairs = 
     except RuntimeError as error:
         if repairs.dtype is not None or not _WRONG_DTYPE.search(str(error)) or _has_embedding(module):
             raise
-        return run_with_repairs(module, inputs, repairs._replace(dtype=_dtype_of(module)))
+        return run_with_repairs(module, inputs, repairs._replace(dtype=dtype_of(module)))
 
 
 def _as_floats(inputs: Inputs, dtype: torch.dtype) -> Inputs:
@@ -112,8 +114,18 @@ def _has_embedding(module: nn.Module) -> bool:
     return any(isinstance(part, nn.Embedding | nn.EmbeddingBag) for part in module.modules())
 
 
-def _dtype_of(module: nn.Module) -> torch.dtype:
-    return next((parameter.dtype for parameter in module.parameters() if parameter.is_floating_point()), torch.float32)
+def dtype_of(module: nn.Module) -> torch.dtype:
+    """Return the dtype of the first layer; a single number, such as a temperature, may have another."""
+    floats = (parameter for parameter in module.parameters() if parameter.is_floating_point())
+    first = next(floats, None)
+    if first is None:
+        return torch.float32
+    return next((each for each in chain([first], floats) if each.numel() > 1), first).dtype
+
+
+def cast_floats(values: Any, dtype: torch.dtype) -> Any:
+    """Return a tensor, or a tuple or dict of tensors, with floats in a dtype."""
+    return _each(lambda value: value.to(dtype) if value.is_floating_point() else value, values)
 
 
 class BatchReader:
@@ -136,7 +148,9 @@ class BatchReader:
         else:
             self._x = as_numbers(data.x, f"dataset {self._name!r}: samples")
             self._y = as_numbers(data.y, f"dataset {self._name!r}: labels")
-        self._dtype = first.dtype if first is not None and first.is_floating_point() else _dtype_of(module)
+        is_typical = first is not None and first.is_floating_point() and first.numel() > 1
+        self._dtype = first.dtype if first is not None and is_typical else dtype_of(module)
+        self._target_dtype = torch.float32 if self._dtype in HALF_PRECISION else self._dtype
         self._scales: bool | None = None
         self.may_draw = isinstance(data, ItemDataset) and not _only_indexes(data)
         """Whether reading runs code of the user's, which may use random numbers."""
@@ -158,6 +172,10 @@ class BatchReader:
             return inputs, targets
         return _each(self._moved, inputs), _each(self._moved, targets)
 
+    def narrow(self, targets: Any) -> Any:
+        """Return targets in the module's own precision, which code of the user's may need."""
+        return targets if self._dtype == self._target_dtype else cast_floats(targets, self._dtype)
+
     def _moved(self, value: torch.Tensor) -> torch.Tensor:
         # Only CUDA keeps the source alive until an asynchronous copy has finished.
         return value.to(self._device, non_blocking=self._device.type == "cuda")
@@ -173,7 +191,8 @@ class BatchReader:
             return self._input(inputs), targets
         inputs = _each(self._part, inputs)
         if isinstance(inputs, dict) and targets is not None:  # a module that takes labels computes its own loss
-            inputs |= dict.fromkeys(self._label_names, targets)
+            is_exact = self._dtype == self._target_dtype or is_transformers_model(self._module)
+            inputs |= dict.fromkeys(self._label_names, targets if is_exact else self.narrow(targets))
         return inputs, targets
 
     def _input(self, value: torch.Tensor) -> torch.Tensor:
@@ -204,7 +223,7 @@ class BatchReader:
     def _target(self, value: torch.Tensor) -> torch.Tensor:
         if value.dtype == torch.int64:
             return value
-        return value.to(self._dtype if value.is_floating_point() else torch.int64)
+        return value.to(self._target_dtype if value.is_floating_point() else torch.int64)
 
     @cached_property
     def _names(self) -> dict[str, bool]:

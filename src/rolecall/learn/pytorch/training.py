@@ -28,7 +28,7 @@ from rolecall.learn.model import Score, stop_if_cancelled
 from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import select_entries
 from rolecall.learn.pytorch.internals import BatchNorm, count_writes
-from rolecall.learn.pytorch.language import is_causal_lm, is_seq2seq
+from rolecall.learn.pytorch.language import scores_vocabulary
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
 from rolecall.learn.pytorch.minimizing import Minimization
@@ -397,7 +397,7 @@ def _test_batches(
                 for found in zip(inputs, apply(forward, copies, inputs), targets, map(len, some), strict=True):
                     add(*found)
 
-    usual = TEXT_TEST_BATCH if is_causal_lm(module) or is_seq2seq(module) else TEST_BATCH
+    usual = TEXT_TEST_BATCH if scores_vocabulary(module) else TEST_BATCH
     size = min(TEST_BATCH, loader_batch_size(data) or usual)  # a user's may be all that memory has room for
     reader, (first, *rest) = BatchReader(data, module), in_order(len(data), size)
     threads = min(TEST_THREADS, usable_cores(), len(rest) // 2)
