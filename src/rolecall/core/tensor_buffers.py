@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -264,9 +264,17 @@ def checked_weights(weights: Iterable[float] | None, count: int) -> list[float]:
 
 def mean_of(layout: Layout, dtype: str, arrays: Sequence[Array], weights: Sequence[float], accumulated: str) -> Array:
     """Return the weighted mean of the buffers of one dtype; `accumulated` is the dtype of the sums."""
+    if accumulated == "float32" and dtype in _IN_FLOAT32:
+        with suppress(FloatingPointError), np.errstate(over="raise"):  # as with a mask of the smallest float32
+            return _mean_in(DTYPES["float32"], layout, dtype, arrays, weights)
+    return _mean_in(DTYPES["float64"], layout, dtype, arrays, weights)
+
+
+def _mean_in(
+    kind: np.dtype[Any], layout: Layout, dtype: str, arrays: Sequence[Array], weights: Sequence[float]
+) -> Array:
     at, total = list(layout.sizes).index(dtype), sum(weights)
     counting = [(array, weight) for array, weight in zip(arrays, weights, strict=True) if weight]
-    kind = DTYPES["float32" if accumulated == "float32" and dtype in _IN_FLOAT32 else "float64"]
     if len({weight for _, weight in counting}) == 1:
         counting, total = [(array, 1.0) for array, _ in counting], len(counting)
     if layout.parts <= _AVERAGED and arrays[0].dtype == kind and arrays[0].size <= _SUMMED:
@@ -331,8 +339,39 @@ def reduced(dtype: str, arrays: Sequence[Array], function: Callable[[Array], Arr
         rows = np.stack([widen(dtype, array[part]).astype(np.float64) for array in arrays])
         if (found := np.asarray(function(rows))).size != rows.shape[1]:
             raise CallerError("Tensors.reduce: the function must return one number for each column. Give it axis=0.")
-        result[part] = narrow(dtype, found)
+        if dtype in ("int64", "uint64"):  # float64 rounds large constants, so an unchanged one is taken as it was
+            is_kept = np.isclose(found.reshape(-1), rows[0], rtol=1e-14, atol=0)
+            result[part] = np.where(is_kept, arrays[0][part], narrow(dtype, np.where(is_kept, 0, found.reshape(-1))))
+        else:
+            result[part] = narrow(dtype, found)
     return result
+
+
+def squared_distances(layout: Layout, models: Sequence[Sequence[Array]]) -> Array:
+    """Return the squared distance between the trained values of each two models, given as their buffers.
+
+    It sums differences: a Gram matrix would be faster, but loses small distances between large values.
+    """
+    squares = np.zeros((len(models), len(models)))
+    for dtype, runs, *buffers in zip(layout.sizes, layout.runs(("trained",)), *models, strict=True):
+        for block in _join_ranges(runs, max(_SUMMED // len(models), 1024)):
+            rows = np.array([widen(dtype, np.concatenate([each[at] for at in block])) for each in buffers], np.float64)
+            for at in range(1, len(rows)):
+                differences = rows[:at] - rows[at]
+                squares[at, :at] += np.einsum("ij,ij->i", differences, differences)
+    return squares + squares.T
+
+
+def _join_ranges(runs: Iterable[slice], size: int) -> Iterator[list[slice]]:
+    """Yield ranges in groups of about `size` values: long ones are cut, and short ones are joined."""
+    block, count = list[slice](), 0
+    for part in (part for run in runs for part in chunks(run, size)):
+        block.append(part)
+        if (count := count + part.stop - part.start) >= size:
+            yield block
+            block, count = [], 0
+    if block:
+        yield block
 
 
 # ---------------------------------------------------------------------------------------------------------------- files

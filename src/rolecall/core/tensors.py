@@ -40,6 +40,7 @@ from rolecall.core.tensor_buffers import (
     narrow,
     read_tensors,
     reduced,
+    squared_distances,
     to_array,
     widen,
     write_tensors,
@@ -178,7 +179,9 @@ class Tensors(Mapping[str, Array]):
         if len(items) == 1:
             return cls._of(layout, items[0]._host, items[0]._resident)
         if (device := _find_device(items)) and (found := device.mean(items, factors, dtype)) is not None:
-            return cast("Self", found)
+            may_overflow = dtype == "float32" and "statistics" in layout.parts  # a mask of the smallest float32 does
+            if not may_overflow or found.isfinite():
+                return cast("Self", found)
         columns = zip(layout.sizes, *(item._buffers for item in items), strict=True)
         means = tuple(mean_of(layout, kind, arrays, factors, dtype) for kind, *arrays in columns)
         return cls._of(layout, means)
@@ -435,6 +438,12 @@ class Tensors(Mapping[str, Array]):
         theirs = other.of_spec(self.spec, "Tensors.distance")
         pairs = zip(self._float64_chunks("trained"), theirs._float64_chunks("trained"), strict=True)
         return math.sqrt(sum(float(np.sum(np.square(mine - theirs))) for mine, theirs in pairs))
+
+    @classmethod
+    def _squared_distances(cls, tensors: Iterable[Tensors]) -> Array:
+        """Return the matrix of the squares of `distance`, in a fraction of the time that all pairs would take."""
+        items = cls._of_one_spec(tensors, "Tensors.distance", "compare")
+        return squared_distances(items[0]._layout, [item._buffers for item in items])
 
     def isfinite(self) -> bool:
         """Return whether no value is infinite or NaN; the answer is cached."""

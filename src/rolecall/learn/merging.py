@@ -272,7 +272,7 @@ class Bulyan:
     def __call__(self, updates: Sequence[Update]) -> Tensors:
         models = [update.params for update in updates]
         _require_count("Bulyan", len(models), self.faulty, 4 * self.faulty + 3)
-        squares = _squared_distances(models)
+        squares = Tensors._squared_distances(models)
         left, picked = list(range(len(models))), list[Tensors]()
         while len(left) > 2 * self.faulty:
             scores = _sum_nearest(squares[np.ix_(left, left)], max(1, len(left) - self.faulty - 2))
@@ -396,15 +396,7 @@ def krum_scores(models: Sequence[Tensors], faulty: int) -> list[float]:
     Raises `ConfigError` for fewer than 2 * faulty + 3 models: they prove nothing.
     """
     _require_count("Krum", len(models), faulty, 2 * faulty + 3)
-    return _sum_nearest(_squared_distances(models), len(models) - faulty - 2)
-
-
-def _squared_distances(models: Sequence[Tensors]) -> Array:
-    squares = np.zeros((len(models), len(models)))
-    for i in range(len(models)):
-        for j in range(i):
-            squares[i, j] = squares[j, i] = models[i].distance(models[j]) ** 2
-    return squares
+    return _sum_nearest(Tensors._squared_distances(models), len(models) - faulty - 2)
 
 
 def _sum_nearest(squares: Array, neighbours: int) -> list[float]:

@@ -16,7 +16,7 @@ from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensor_buffers import DTYPES, Array, Spec, layout_of
 from rolecall.core.tensors import Tensors
-from rolecall.learn.codecs.vectors import plan_of
+from rolecall.learn.codecs.vectors import VectorPlan, plan_of
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.user_parts import call_part
 
@@ -114,7 +114,7 @@ class VectorCodec(ABC):
     def encode(self, delta: Tensors, state: Tensors | None, rng: np.random.Generator) -> tuple[Encoded, Tensors | None]:
         """Return the message, and the state unchanged."""
         plan = plan_of(delta.spec)
-        encoded = self.pack(plan.vector(delta), rng) | pack_exactly("buffers", plan.buffers(delta))
+        encoded = self._pack_trained(plan, delta, rng) | pack_exactly("buffers", plan.buffers(delta))
         frozen = delta.only("frozen") if plan.frozen else NO_TENSORS
         if any(np.frombuffer(raw, np.uint8).any() for _, raw in frozen.buffers()):
             encoded |= pack_exactly("frozen", frozen)
@@ -124,11 +124,17 @@ class VectorCodec(ABC):
         """Return the update; raise `MalformedUpdate`."""
         plan = plan_of(like.spec)
         with np.errstate(all="ignore"):  # validation reports values that are not finite
-            vector = np.asarray(self.unpack(encoded, plan.size, plan.dtype))
+            vector = self._unpack_trained(plan, encoded)
             if vector.shape != (plan.size,):
                 raise MalformedUpdate(f"it decodes to shape {list(vector.shape)}, expected [{plan.size}]")
             frozen = [unpack_exactly(encoded, "frozen", plan.frozen)] if "frozen" in encoded.arrays else []
             return plan.assemble(vector, unpack_exactly(encoded, "buffers", plan.buffer_spec), *frozen)
+
+    def _pack_trained(self, plan: VectorPlan, delta: Tensors, rng: np.random.Generator) -> Encoded:
+        return self.pack(plan.vector(delta), rng)
+
+    def _unpack_trained(self, plan: VectorPlan, encoded: Encoded) -> Array:
+        return np.asarray(self.unpack(encoded, plan.size, plan.dtype))
 
 
 def encode_update(

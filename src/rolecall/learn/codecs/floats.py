@@ -9,7 +9,9 @@ import zstandard
 
 from rolecall.core.options import check_choice, check_integer
 from rolecall.core.tensor_buffers import Array, narrow, widen
-from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec
+from rolecall.core.tensors import Tensors
+from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec, pack_exactly, unpack_exactly
+from rolecall.learn.codecs.vectors import VectorPlan
 
 _SIXTEEN_BITS = {"bfloat16": np.uint16, "float16": np.float16}
 _PROBED = 32  # values that are tried in 16 bits before all are
@@ -32,6 +34,16 @@ class Uncompressed(VectorCodec):
             if name in encoded.arrays:
                 return widen(name, encoded.array(name, stored, size)).astype(dtype, copy=False)
         return encoded.array("values", dtype, size)
+
+    def _pack_trained(self, plan: VectorPlan, delta: Tensors, rng: np.random.Generator) -> Encoded:
+        if plan.mixes_dtypes and type(self) is Uncompressed:  # one vector would have the widest of them
+            return pack_exactly("mixed", plan.floats(delta))
+        return super()._pack_trained(plan, delta, rng)
+
+    def _unpack_trained(self, plan: VectorPlan, encoded: Encoded) -> Array:
+        if "mixed" in encoded.arrays:
+            return unpack_exactly(encoded, "mixed", plan.trained).flat.astype(plan.dtype, copy=False)
+        return super()._unpack_trained(plan, encoded)
 
 
 class Half(VectorCodec):

@@ -34,13 +34,18 @@ class VectorPlan:
         self._layers = tuple(msgspec.structs.replace(entry, dtype=self.dtype.name) for entry in layers)
         self.layer_sizes = [entry.size for entry in layers]
         self.size = sum(self.layer_sizes)
+        self.mixes_dtypes = len(dtypes) > 1
         self._is_vector = len(self.trained) == len(spec) and dtypes == [self.dtype.name]
 
     def vector(self, model: Tensors) -> Array:
         """Return the trained floats, in the order of `Tensors.flat`."""
         if self._is_vector and model.spec == self.spec:
             return model.flat
-        return model.of_spec(self._split, "the model").only("trained").flat.astype(self.dtype, copy=False)
+        return self.floats(model).flat.astype(self.dtype, copy=False)
+
+    def floats(self, model: Tensors) -> Tensors:
+        """Return the trained floats in their own dtypes."""
+        return model.of_spec(self._split, "the model").only("trained")
 
     def as_layers(self, vector: Array) -> Tensors:
         """Return a vector with the names and shapes of the trained floats, without rounding it or copying it."""
