@@ -70,7 +70,9 @@ def measure_sample_bytes(data: Dataset) -> float:
     if not isinstance(data, ItemDataset):
         return (data.x.nbytes + data.y.nbytes) / len(data)
     with PrivateRandom(0).drawing(once=True):  # transforms use random numbers
-        return size_bytes(data.batch(data.fetcher()(np.arange(len(data))))) / len(data)
+        rows = data.fetcher()(np.arange(len(data)))
+        batches = [[row] for row in rows] if data.loading.get("batch_size") == 1 else [rows]  # they may differ in size
+        return sum(size_bytes(data.batch(batch)) for batch in batches) / len(data)
 
 
 def _pack_column(values: list[Any]) -> Column:

@@ -53,6 +53,7 @@ _PLAIN: Final = WeakValueDictionary[int, Any]()
 """The user's datasets, by `id`, that were found to hold nothing but their `x` and `y`."""
 _BY_SAMPLE: Final = ("targets", "labels", "data", "samples", "imgs", "x", "y", "X", "Y")
 """Usual names of the attributes of a data set that have a value for each sample."""
+OWN_LOOPS: Final = "give TorchModel train= and evaluate=, functions of (module, loader, context)"
 _LOADING: Final = (
     "num_workers", "persistent_workers", "pin_memory", "prefetch_factor", "timeout", "worker_init_fn",
 )  # fmt: skip
@@ -126,7 +127,16 @@ class ItemDataset:
 
     def batch(self, rows: list[Any]) -> Any:
         """Collate items into a batch; without a collate function, dict items become a dict of columns."""
-        return guard_reader(self._collate)(rows) if self._collate else _collated(rows)
+        if self._collate:
+            return guard_reader(self._collate)(rows)
+        try:
+            return _collated(rows)
+        except RuntimeError as error:
+            if "equal size" not in str(error):
+                raise
+            problem = f"dataset {self.name!r}: items of different sizes cannot make a batch"
+            cure = "Give a DataLoader with a collate_fn that pads them, or with batch_size=1, also as test="
+            raise CallerError(f"{problem}. {cure}.") from error
 
     def _parted(self, found: Any) -> tuple[Any, Any]:
         """Return a batch as samples and labels."""
@@ -142,6 +152,10 @@ class ItemDataset:
             isinstance(part, list | tuple) and str in map(type, part) for part in found
         ):
             cure = "Convert string labels to integers: names, y = np.unique(labels, return_inverse=True)"
+        elif isinstance(found, Sequence) and len(found) > 1:
+            other = next(part for part in found if not _is_numbers(part))
+            problem = f"{problem}: a {type(other).__name__} in them is not made of tensors"
+            cure = f"Convert it in a collate function, or {OWN_LOOPS}"
         raise CallerError(f"{problem}. {cure}.")
 
     def subset(self, indices: npt.ArrayLike) -> ItemDataset:
@@ -248,7 +262,8 @@ class ItemDataset:
 
     def _read(self, part: Literal["samples", "labels"]) -> Array:
         """Read all items for their samples or labels."""
-        parts = np.split(np.arange(len(self)), range(_AT_ONCE, len(self), _AT_ONCE))
+        size = 1 if loader_batch_size(self) == 1 and part == "labels" else _AT_ONCE  # the samples may differ in size
+        parts = np.split(np.arange(len(self)), range(size, len(self), size))
         with PrivateRandom(0).drawing(once=True):  # transforms leave the draws of others alone
             read = self.reader()
             found = [read(at)[0 if part == "samples" else 1] for at in parts]

@@ -15,8 +15,9 @@ from torch import nn
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.core.notices import warn_once
 from rolecall.learn.data.access import reveal
+from rolecall.learn.pytorch.internals import tree_leaves
 from rolecall.learn.pytorch.language import find_ctc_reduction, is_causal_lm, is_transformers_model
-from rolecall.learn.pytorch.reading import HALF_PRECISION, cast_floats, dtype_of
+from rolecall.learn.pytorch.reading import HALF_PRECISION, cast_floats, cast_masks, dtype_of
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -34,6 +35,7 @@ class Criterion:
     """Whether the loss takes the tensor of scores, and nothing else of the outputs."""
     is_causal = False
     """Whether the module is a causal language model."""
+    _refuses_masks = False
     dtype = torch.float32
     """The module's dtype."""
     ignored_label: int | None = None
@@ -43,17 +45,31 @@ class Criterion:
         self.name, self.function = name, function
         self.is_sum = _option(function, "reduction") == "sum"
         """Whether the loss of a batch is the sum of those of its parts, and not their mean."""
+        self.takes_masks = type(self) is Criterion
+        """Whether boolean targets stay booleans. A function that refuses them is called again with 0 and 1."""
 
     def __call__(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the loss; raise `CallerError`, which names shapes and dtypes, where the function fails."""
         if self.needs_only_scores:
             outputs = self._scores(outputs, targets)
-        outputs, targets = self.fitted(outputs, targets)
+        outputs, targets = self.fitted(outputs, cast_masks(targets) if self._refuses_masks else targets)
         try:
             value = self.function(outputs, targets)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
+            has_masks = any(getattr(leaf, "dtype", None) == torch.bool for leaf in tree_leaves(targets))
+            if has_masks and "vmap" not in str(error):  # `vmap` refuses masks that work without it
+                return self._without_masks(outputs, targets, error)
             raise self._error(self._cause(error, outputs, targets)) from error
         return self._single(value)
+
+    def _without_masks(self, outputs: torch.Tensor, targets: torch.Tensor, refusal: Exception) -> torch.Tensor:
+        value = self(outputs, cast_masks(targets))
+        self._refuses_masks = True  # from now on, since a batch of two could index two classes without an error
+        problem = f"loss {self.name!r} refuses boolean targets ({summary_of(refusal).rstrip('.')})"
+        warn_once(
+            f"{problem}, so it gets them as 0 and 1. If they are labels, give integers.", key=f"{self.name} masks"
+        )
+        return value
 
     def on(self, device: torch.device) -> Criterion:
         """Return the loss with its own tensors, such as the weights of classes, on a device."""
@@ -124,18 +140,22 @@ class Criterion:
         found = scores(outputs)
         if not isinstance(found, torch.Tensor) or not isinstance(targets, torch.Tensor):
             return _NOTHING
-        return self._hits(found, targets)
+        return self._hits(found, cast_masks(targets))
 
     def compared(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
         """Return outputs and targets as metrics take them: where there are classes, a row of scores for each label."""
         found = scores(outputs)
         if not isinstance(found, torch.Tensor) or not isinstance(targets, torch.Tensor):
             return found, targets
-        return self._compared(found, targets)
+        return self._compared(found, cast_masks(targets))
 
     def _hits(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         classes = self._as_classes(outputs, targets)
-        return _NOTHING if classes is None else classes._hits(outputs, targets)
+        if classes is None:
+            return _NOTHING
+        outputs, targets = classes.fitted(outputs, targets)
+        is_class = (targets >= 0) & (targets < outputs.shape[1])  # the function may ignore a label such as 255
+        return (outputs.argmax(1) == targets)[is_class]
 
     def _compared(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         classes = self._as_classes(outputs, targets)
@@ -143,7 +163,7 @@ class Criterion:
 
     def _as_classes(self, outputs: torch.Tensor, targets: torch.Tensor) -> Classes | None:
         """Return the loss that knows about classes, where outputs and targets look like scores and labels."""
-        dim = None if targets.is_floating_point() else _class_dim(outputs, targets)
+        dim = None if targets.is_floating_point() or targets.is_complex() else _class_dim(outputs, targets)
         return None if dim is None or outputs.shape[dim] == 1 else Classes(self.name, self.function)
 
     def _cause(self, error: Exception, outputs: torch.Tensor, targets: torch.Tensor) -> str:
@@ -171,11 +191,14 @@ class Classes(Criterion):
         super().__init__(name, function)
         ignored = _option(function, "ignore_index")
         self.ignored_label = self._ignored = -100 if ignored is None else int(ignored)
+        self._layouts: set[str] = set()
 
     def fitted(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         if targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] > 1 and not targets.is_floating_point():
             return outputs, targets  # the usual form, in a fifth of the time
         if outputs.shape == targets.shape and outputs.ndim > 1 and outputs.shape[1] > 1:
+            if outputs.ndim == 3 and not _adds_up(targets, -1) and _adds_up(targets, 1):
+                outputs, targets = outputs.mT, targets.mT
             shares = self._probabilities(targets, outputs.dtype)
             return (outputs.flatten(0, 1), shares.flatten(0, 1)) if outputs.ndim == 3 else (outputs, shares)
         if outputs.ndim == targets.ndim:
@@ -187,8 +210,18 @@ class Classes(Criterion):
             is_measured = targets.is_floating_point() and not targets.equal(targets.round())
             cure = "Use the loss 'mse' for regression" if is_measured else f"{_ONE_LOGIT}, and 'mse' for regression"
             raise self._error(f"a single output cannot distinguish classes. {cure}")
+        if outputs.ndim == 3 and (dim == 1 or outputs.shape[1] == outputs.shape[2]):
+            self._warn_of_two_layouts("second" if dim == 1 else "either")
         targets = self._labels(targets)
         return (outputs.flatten(0, -2), targets.flatten()) if dim != 1 else (outputs, targets)
+
+    def _warn_of_two_layouts(self, layout: str) -> None:
+        self._layouts.add(layout)
+        if len(self._layouts) > 1:
+            warn_once(
+                f"loss {self.name!r}: the outputs are (sample, class, position), but a batch with as many positions as "
+                "classes is read as (sample, position, class), which gives a wrong loss. Return them in that order."
+            )
 
     def counted(self, outputs: Any, targets: Any, samples: int) -> float:
         weights = _option(self.function, "weight")
@@ -248,8 +281,8 @@ class _AssumedClasses(Classes):
         return super()._probabilities(targets, dtype)
 
     def _warn_unless_probabilities(self, targets: torch.Tensor) -> None:
-        sums = targets.sum(-1 if targets.ndim == 3 else 1)  # 0 for padding
-        if targets.is_floating_point() and (targets < 0).any() | (((sums - 1).abs() > 0.05) & (sums != 0)).any():
+        dim = -1 if targets.ndim == 3 else 1
+        if targets.is_floating_point() and (not _adds_up(targets, dim) or (targets < 0).any()):
             warn_once(
                 "The default loss, cross_entropy, treats each row of targets as probabilities of classes, but "
                 "these are negative or do not add up to 1. Give loss='mse' to TorchModel for regression, 'bce' for "
@@ -425,6 +458,13 @@ _KINDS: dict[Any, type[Criterion]] = {
 
 def criterion_for(module: nn.Module, choice: str | Loss | None) -> Criterion:
     """Return the `criterion` of this choice for the outputs of a module."""
+    for name, parameter in choice.named_parameters() if isinstance(choice, nn.Module) else ():
+        if parameter.requires_grad:
+            cure = (
+                "Make it a part of the module, whose forward can take `labels` and return {'loss': ...}, or freeze it"
+            )
+            warn_once(f"loss {type(choice).__name__}: its parameter {name!r} is neither trained nor sent. {cure}.")
+            break
     if choice is None and (reduction := find_ctc_reduction(module)) is not None:
         return TranscriptLoss(is_sum=reduction == "sum")
     loss = OwnLoss(has_token_scores=is_transformers_model(module)) if choice is None else criterion(choice)
@@ -468,6 +508,12 @@ def _class_dim(outputs: torch.Tensor, targets: torch.Tensor) -> int | None:
         if outputs.shape[:dim] + outputs.shape[dim + 1 :] == targets.shape:
             return dim
     return None
+
+
+def _adds_up(shares: torch.Tensor, dim: int) -> bool:
+    """Return whether soft labels add up to 1 in a dimension, or to 0 for padding."""
+    sums = shares.sum(dim)
+    return bool((((sums - 1).abs() <= 0.05) | (sums == 0)).all())
 
 
 def _without_column(targets: torch.Tensor) -> torch.Tensor:

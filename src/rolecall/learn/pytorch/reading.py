@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -18,7 +19,7 @@ from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import Dataset, Indices, as_numbers
-from rolecall.learn.data.items import LABELS, ItemDataset
+from rolecall.learn.data.items import LABELS, OWN_LOOPS, ItemDataset
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.language import is_seq2seq, is_transformers_model
 
@@ -32,6 +33,7 @@ _WRONG_DTYPE: Final = re.compile(r"\b(?:Long|Int|Short|Char|Byte|Bool|long|int|s
 HALF_PRECISION: Final = frozenset((torch.bfloat16, torch.float16))
 _FEWEST_PIXELS: Final = 16
 _DARKEST_IMAGE: Final = 16
+_MOST_MASK_LEVELS: Final = 32
 
 
 class InputRepairs(NamedTuple):
@@ -67,6 +69,9 @@ def run_with_repairs(module: nn.Module, inputs: Inputs, repairs: InputRepairs = 
         return _call(module, given), repairs
     except TypeError as error:
         refused = _REFUSED_COLUMN.search(str(error))
+        if isinstance(given, tuple) and re.search(rf"forward\(\) takes .* but {len(given) + 1} were given", str(error)):
+            problem = f"{summary_of(error).rstrip('.')}: the parts of a tuple or a list become separate arguments"
+            raise CallerError(f"{problem}. To pass a batch as one object, {OWN_LOOPS}.") from error
         if not isinstance(given, dict) or refused is None or refused[1] not in given:
             raise
         return run_with_repairs(module, inputs, repairs._replace(dropped=(*repairs.dropped, refused[1])))
@@ -128,6 +133,11 @@ def cast_floats(values: Any, dtype: torch.dtype) -> Any:
     return _each(lambda value: value.to(dtype) if value.is_floating_point() else value, values)
 
 
+def cast_masks(values: Any) -> Any:
+    """Return a tensor, or a tuple or dict of tensors, with booleans as int64."""
+    return _each(lambda value: value.long() if value.dtype == torch.bool else value, values)
+
+
 class BatchReader:
     """Give batches of a data set as what a module takes: images scaled, in its own dtype, by its arguments' names."""
 
@@ -138,8 +148,12 @@ class BatchReader:
         device: torch.device | None = None,
         *,
         parameters: Sequence[nn.Parameter] = (),
+        keeps_masks: bool = False,
     ) -> None:
-        """Read batches onto a device, by default that of the module, whose `parameters` the caller may have listed."""
+        """Read batches onto a device, by default that of the module, whose `parameters` the caller may have listed.
+
+        Boolean targets become labels 0 and 1, unless it `keeps_masks`.
+        """
         first = parameters[0] if parameters else next(module.parameters(), None)
         self._device = device or (CPU if first is None else first.device)
         self._data, self._name, self._module = data, getattr(data, "name", type(data).__name__), module
@@ -152,6 +166,7 @@ class BatchReader:
         self._dtype = first.dtype if first is not None and is_typical else dtype_of(module)
         self._target_dtype = torch.float32 if self._dtype in HALF_PRECISION else self._dtype
         self._scales: bool | None = None
+        self._keeps_masks, self._is_first = keeps_masks, True
         self.may_draw = isinstance(data, ItemDataset) and not _only_indexes(data)
         """Whether reading runs code of the user's, which may use random numbers."""
 
@@ -168,6 +183,7 @@ class BatchReader:
     def read(self, batch: Indices) -> tuple[Inputs, Any]:
         """Return inputs and targets; the targets are None where the data have none."""
         inputs, targets = self._read_here(batch)
+        self._is_first = False
         if self._device == CPU and not isinstance(self._data, ItemDataset):  # items may be on a GPU
             return inputs, targets
         return _each(self._moved, inputs), _each(self._moved, targets)
@@ -184,15 +200,14 @@ class BatchReader:
         if not isinstance(self._data, ItemDataset):
             return self._input(_gathered(self._x, batch)), self._target(_gathered(self._y, batch))
         inputs, targets = self._read(batch)
-        targets = _each(self._target, targets)
         if isinstance(inputs, dict):
             inputs = self._arguments(inputs)
-        if isinstance(inputs, torch.Tensor):
-            return self._input(inputs), targets
-        inputs = _each(self._part, inputs)
+        inputs = self._input(inputs) if isinstance(inputs, torch.Tensor) else _each(self._part, inputs)
+        targets = _each(self._target, targets)
         if isinstance(inputs, dict) and targets is not None:  # a module that takes labels computes its own loss
             is_exact = self._dtype == self._target_dtype or is_transformers_model(self._module)
-            inputs |= dict.fromkeys(self._label_names, targets if is_exact else self.narrow(targets))
+            labels = cast_masks(targets) if self._keeps_masks else targets
+            inputs |= dict.fromkeys(self._label_names, labels if is_exact else self.narrow(labels))
         return inputs, targets
 
     def _input(self, value: torch.Tensor) -> torch.Tensor:
@@ -202,7 +217,17 @@ class BatchReader:
             if self._scales:
                 return value.to(self._dtype).div_(255)
             return value.to(torch.int64 if _has_embedding(self._module) else self._dtype)
-        return value.to(self._dtype) if value.dtype != self._dtype and value.is_floating_point() else value
+        if value.dtype == self._dtype or not value.is_floating_point():
+            return value
+        return self._rounded(value, self._dtype, "samples")
+
+    def _rounded(self, value: torch.Tensor, dtype: torch.dtype, part: str) -> torch.Tensor:
+        """Convert floats, and warn where whole numbers, such as timestamps, become equal."""
+        is_checked = self._is_first and value.dtype == torch.float64 != dtype and value.layout is torch.strided
+        if is_checked and value.numel() and 2**24 < float(value.detach().abs().max()) < math.inf:
+            problem = f"float64 {part} above 2**24 are rounded to {str(dtype)[6:]}, which loses whole numbers"
+            warn_once(f"{problem}. Subtract an offset or scale them first, or use module.double().")
+        return value.to(dtype)
 
     def _holds_images(self, batch: torch.Tensor) -> bool:
         """Return whether bytes are pixels, and warn where they may be something else.
@@ -221,9 +246,15 @@ class BatchReader:
         return value if value.dtype == torch.uint8 and value.ndim < 4 else self._input(value)
 
     def _target(self, value: torch.Tensor) -> torch.Tensor:
-        if value.dtype == torch.int64:
+        if value.dtype == torch.int64 or value.is_complex() or (self._keeps_masks and value.dtype == torch.bool):
             return value
-        return value.to(self._target_dtype if value.is_floating_point() else torch.int64)
+        if value.is_floating_point():
+            return self._rounded(value, self._target_dtype, "targets")
+        is_image = self._is_first and self._scales and value.dtype == torch.uint8 and value.ndim == 4
+        if is_image and len(value.unique()) > _MOST_MASK_LEVELS:
+            cure = "If they are images too, give y.astype('float32') / 255; if they are classes, y.astype('int64')"
+            warn_once(f"uint8 samples are divided by 255, but uint8 targets are not. {cure}.")
+        return value.long()
 
     @cached_property
     def _names(self) -> dict[str, bool]:
@@ -287,7 +318,7 @@ def _each(function: Callable[[torch.Tensor], torch.Tensor], values: Any) -> Any:
     if isinstance(values, dict):
         return {name: _each(function, value) for name, value in values.items()}
     if isinstance(values, list | tuple):
-        return tuple(_each(function, value) for value in values)
+        return getattr(values, "_make", tuple)(_each(function, value) for value in values)  # names are kept
     return function(values) if isinstance(values, torch.Tensor) else values
 
 

@@ -197,7 +197,8 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
     device, mu = device_here(model.device), first.settings["mu"]
     with model.copies.borrowed(first.state, device, reuse=False) as module:
         parameters = [*module.parameters()]
-        readers = [BatchReader(client.data, module, parameters=parameters) for client in clients]
+        reader = partial(BatchReader, module=module, parameters=parameters, keeps_masks=model.loss.takes_masks)
+        readers = [reader(client.data) for client in clients]
         optimizer = model.optimizer(parameters.copy(), first.settings["lr"])  # its maker may look at shapes
         tensors = module.state_dict(keep_vars=True)
         state = {name: tensors[name] for name in first.state}

@@ -124,7 +124,7 @@ def train(
         warn_of_penalties(minimization.penalizing)
     set_training_mode(lent, minimization)
     module, parameters = lent.module, lent.list_parameters()
-    reader = BatchReader(data, module, parameters=parameters)
+    reader = BatchReader(data, module, parameters=parameters, keeps_masks=loss.takes_masks)
     mean, measurement, steps, samples, current = _Mean(), measure(), 0, 0, 0
     is_on_gpu = bool(parameters) and not parameters[0].is_cpu
     with closing(_hold_generators(module, batches)) if is_on_gpu else nullcontext(batches) as held:
@@ -183,7 +183,7 @@ def compute_gradients(
     """Leave the batch's mean gradient in the module; return its loss."""
     set_training_mode(lent, minimization)
     module, parameters = lent.module, lent.list_parameters()
-    reader = BatchReader(data, module, parameters=parameters)
+    reader = BatchReader(data, module, parameters=parameters, keeps_masks=loss.takes_masks)
     value, _ = _backward(module, reader, batch, loss, stream, technique, minimization)
     _require_gradients(module, parameters)
     return value
@@ -364,7 +364,8 @@ def score(
         hits.add(found.cpu().to(torch.float64).mean().item(), found.numel())  # Apple's GPUs have no float64
         measurement.add(outputs, targets, of_batch)
 
-    _test_batches(module.eval(), data, stream, technique, borrow, add)
+    reader = BatchReader(data, module, keeps_masks=loss.takes_masks)
+    _test_batches(module.eval(), data, reader, stream, technique, borrow, add)
     metrics = measurement.values()
     labels = int(hits.count) if hits.count == losses.count != len(data) else None
     return Score(metrics.pop("accuracy", hits.value), losses.value, len(data), metrics, labels, measurement.states())
@@ -373,6 +374,7 @@ def score(
 def _test_batches(
     module: nn.Module,
     data: Dataset,
+    reader: BatchReader,
     stream: DrawStream,
     technique: Technique,
     borrow: Borrow,
@@ -399,7 +401,7 @@ def _test_batches(
 
     usual = TEXT_TEST_BATCH if scores_vocabulary(module) else TEST_BATCH
     size = min(TEST_BATCH, loader_batch_size(data) or usual)  # a user's may be all that memory has room for
-    reader, (first, *rest) = BatchReader(data, module), in_order(len(data), size)
+    first, *rest = in_order(len(data), size)
     threads = min(TEST_THREADS, usable_cores(), len(rest) // 2)
     may_spread = threads > 1 and not stream.may_draw and asyncio._get_running_loop() is None
     before = memories(module) if may_spread and all(value.is_cpu for value in module.parameters()) else None
