@@ -48,6 +48,11 @@ def test_rules_keep_large_integers_that_all_updates_have(rule):
     assert found["hash"].tolist() == CONSTANTS and found["own"].tolist() == [4]
 
 
+def test_the_median_of_integers_that_float64_holds_is_exact():
+    updates = [Update(rc.Tensors({"time": np.int64([1_700_000_000_000_000 + late])}), 1) for late in (1, 0, 0)]
+    assert Median()(updates)["time"].tolist() == [1_700_000_000_000_000]
+
+
 @pytest.mark.parametrize("sizes", [[3] * 3000, [40_000, 0, 5, 20_000], [0]], ids=["small", "large", "empty"])
 def test_krum_scores_are_those_of_all_pairs(sizes):
     rng, names = np.random.default_rng(0), [f"t{at}" for at in range(len(sizes))]

@@ -340,7 +340,7 @@ def reduced(dtype: str, arrays: Sequence[Array], function: Callable[[Array], Arr
         if (found := np.asarray(function(rows))).size != rows.shape[1]:
             raise CallerError("Tensors.reduce: the function must return one number for each column. Give it axis=0.")
         if dtype in ("int64", "uint64"):  # float64 rounds large constants, so an unchanged one is taken as it was
-            is_kept = np.isclose(found.reshape(-1), rows[0], rtol=1e-14, atol=0)
+            is_kept = (np.abs(rows[0]) >= 2**53) & np.isclose(found.reshape(-1), rows[0], rtol=1e-15, atol=0)
             result[part] = np.where(is_kept, arrays[0][part], narrow(dtype, np.where(is_kept, 0, found.reshape(-1))))
         else:
             result[part] = narrow(dtype, found)

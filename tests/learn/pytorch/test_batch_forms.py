@@ -55,7 +55,6 @@ TARGETS = {
     "mask in a tuple": (lambda at: (at / 4, FLAGS[at]), masked),
     "named tuple": (lambda at: Survival(at / 4, FLAGS[at]), lambda outputs, y: masked(outputs, (y.time, y.event))),
     "dict": (lambda at: {"y": at / 4, "m": FLAGS[at]}, lambda outputs, y: masked(outputs, (y["y"], y["m"]))),
-    "mask alone": (lambda at: FLAGS[at], lambda outputs, y: outputs[y].square().sum() + outputs[~y].sum()),
     "complex": (lambda at: at / 8 + 0.5j, lambda outputs, y: (torch.view_as_complex(outputs) - y).abs().mean()),
 }
 
@@ -76,12 +75,13 @@ USERS_LOSSES = [
 
 
 @pytest.mark.parametrize("loss", [None, "nll", F.cross_entropy, *USERS_LOSSES])
-def test_booleans_are_still_labels_of_two_classes(loss):
-    loader, seen = DataLoader(TensorDataset(torch.randn(16, 3), FLAGS), 8), []
+def test_a_single_boolean_target_is_a_label(loss, caplog):
+    loader, seen = DataLoader(TensorDataset(torch.randn(16, 3), FLAGS), 2), []
     metrics = {"seen": lambda outputs, y: seen.append(y.dtype) or (outputs.argmax(1) == y).double().mean()}
     net = nn.Sequential(nn.Linear(3, 2), nn.LogSoftmax(1))
     score = assert_trains_as_torch(net, loss, loader, lambda outputs, y: F.nll_loss(outputs, y.long()), metrics=metrics)
     assert score.accuracy == score.metrics["seen"] and seen == [torch.int64]
+    assert ("boolean targets as the integers" in caplog.text) == (loss in USERS_LOSSES)
 
 
 def test_a_loss_that_subtracts_a_mask_gets_integers(caplog):
@@ -91,14 +91,14 @@ def test_a_loss_that_subtracts_a_mask_gets_integers(caplog):
         return ((outputs - targets[0]).square().sum(1) * (1 - targets[1])).mean()
 
     assert_trains_as_torch(nn.Linear(3, 2), loss, DataLoader(rows, 8), lambda o, y: loss(o, (y[0], y[1].long())))
-    assert "refuses boolean targets" in caplog.text
+    assert "failed with boolean targets" in caplog.text
 
 
-@pytest.mark.parametrize("masking", [lambda o, y: (o[:, 0] * ~y).sum() / 8, lambda o, y: o[~y, 0].sum() / 8])
+@pytest.mark.parametrize("masking", [lambda o, y: (o[:, 0] * ~y[0]).sum() / 8, lambda o, y: o[~y[0], 0].sum() / 8])
 def test_clients_that_train_together_get_masks(masking):
-    data = [ArrayDataset(torch.randn(16, 3).numpy(), FLAGS.numpy()) for _ in range(3)]
+    data = [DataLoader([(torch.randn(3), (flag, 0)) for flag in FLAGS], 8) for _ in range(3)]
     net, found = nn.Linear(3, 2), []
-    for batched, loss in (True, masking), (False, lambda o, y: (o[:, 0] * (y == 0)).mean()):
+    for batched, loss in (True, masking), (False, lambda o, y: (o[:, 0] * (y[0] == 0)).mean()):
         app = fedavg.app(TorchModel(net, loss=loss, batched=batched), data, test=data[0], rounds=2, batch_size=8)
         found.append(rc.run_sync(app, engine="sim", seed=1).final)
     assert found[0].allclose(found[1], atol=1e-6)
@@ -139,16 +139,17 @@ def test_labels_that_are_no_class_do_not_count_in_the_accuracy_of_a_users_loss()
     assert model.evaluate(model.parameters(), TensorDataset(x, y)).accuracy == pytest.approx(expected)
 
 
-@pytest.mark.parametrize(("x", "y", "word"), [(1.7e9, 0, "samples"), (0, 1.7e9, "targets"), (1e6, 1e6, None)])
-def test_large_float64_values_are_reported_as_rounded(x, y, word, caplog):
+@pytest.mark.parametrize(("offset", "warns"), [(1.7e9, True), (1e6, False)])
+def test_large_float64_samples_are_reported_as_rounded(offset, warns, caplog):
     model, steps = TorchModel(nn.Linear(1, 1), loss="l1"), np.arange(4.0)[:, None]
-    model.evaluate(model.parameters(), ArrayDataset(x + steps, y + steps))
-    assert f"float64 {word} above" in caplog.text if word else not caplog.text
+    model.evaluate(model.parameters(), ArrayDataset(offset + steps, 2e7 + steps))
+    assert "float64 samples above" in caplog.text if warns else not caplog.text
 
 
+@pytest.mark.parametrize("shape", [(1, 4, 16), (4, 16), (16,)], ids=str)
 @pytest.mark.parametrize(("levels", "warns"), [(256, True), (2, False)])
-def test_images_as_targets_are_reported_as_unscaled(levels, warns, caplog):
-    x, model = torch.randint(256, (8, 1, 4, 4), dtype=torch.uint8).numpy(), TorchModel(nn.Conv2d(1, 1, 1), loss="mse")
+def test_images_as_targets_are_reported_as_unscaled(shape, levels, warns, caplog):
+    x, model = torch.randint(256, (8, *shape), dtype=torch.uint8).numpy(), TorchModel(nn.Linear(16, 16), loss="mse")
     model.evaluate(model.parameters(), ArrayDataset(x, (x.astype(int) % levels).astype(np.uint8)))
     assert ("uint8 targets" in caplog.text) == warns
 

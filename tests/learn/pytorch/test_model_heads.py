@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from rolecall.core.errors import CallerError
-from rolecall.learn import ArrayDataset, TorchModel
+from rolecall.learn import ArrayDataset, Objective, TorchModel
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +27,7 @@ def bert(head, base=None, **options):
 
     sizes = {"vocab_size": 20, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
     quiet = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0, "initializer_range": 1.0}
-    config = transformers.BertConfig(intermediate_size=8, **sizes, **quiet, **options)
+    config = transformers.BertConfig(intermediate_size=8, **sizes | quiet | options)
     kind = getattr(transformers, f"BertFor{head}")
     return (kind if base is None else base(kind))(config)
 
@@ -145,12 +145,17 @@ def test_a_users_loss_can_still_read_that_of_the_model():
     assert doubled.loss == pytest.approx(2 * net(**default_collate(rows)).loss.item())
 
 
-@pytest.mark.parametrize(("head", "sizes"), [("MaskedLM", [8, 4]), ("TokenClassification", [12])])
-def test_scores_for_a_whole_vocabulary_are_tested_in_small_batches(head, sizes):
+@pytest.mark.parametrize(
+    ("head", "words", "sizes"),
+    [("MaskedLM", 2000, [8, 4]), ("MaskedLM", 20, [12]), ("TokenClassification", 2000, [12])],
+)
+def test_scores_for_a_large_vocabulary_are_tested_in_small_batches(head, words, sizes):
     import datasets
 
     seen, rows = [], datasets.Dataset.from_dict(default_collate(tagged(6, 6, 6)))
-    model = TorchModel(bert(head, num_labels=5), loss=lambda out, labels: seen.append(len(labels)) or out.loss)
+    model = TorchModel(
+        bert(head, num_labels=5, vocab_size=words), loss=lambda out, labels: seen.append(len(labels)) or out.loss
+    )
     model.evaluate(model.parameters(), rows)
     assert seen == sizes
 
@@ -189,6 +194,37 @@ def test_a_users_loss_gets_targets_as_precise_as_the_outputs(net, dtype):
     model = TorchModel(net, loss=lambda outputs, y: seen.append(y) or outputs.mean())
     model.fit(model.parameters(), TensorDataset(torch.randn(4, 2), YEARS))
     assert seen[0].dtype == dtype and seen[0].sort().values.equal(YEARS.to(dtype))
+
+
+class Margin(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(2, 3)
+
+    def forward(self, x, labels=None):
+        return self.layer(x) - (0 if labels is None else F.one_hot(labels, 3))
+
+
+def test_a_users_module_with_adapters_keeps_its_labels():
+    import peft
+
+    net = peft.get_peft_model(Margin(), peft.LoraConfig(target_modules=["layer"]))
+    rows = [{"x": torch.randn(2), "labels": at % 3} for at in range(4)]
+    expected = F.cross_entropy(net(**default_collate(rows)), default_collate(rows)["labels"]).item()
+    assert score(TorchModel(net, loss="cross_entropy"), rows).loss == pytest.approx(expected)
+
+
+def test_metrics_and_objectives_can_multiply_outputs_and_targets_of_half_precision():
+    class Alignment(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            return (context.outputs.T @ context.targets).sum()
+
+    x, y = torch.ones(4, 2), torch.ones(4, 2)
+    net, metrics = nn.Linear(2, 2).to(torch.bfloat16), {"product": lambda outputs, y: (outputs.T @ y).sum()}
+    model = TorchModel(net, loss=lambda outputs, y: (outputs @ y.T).mean(), metrics=metrics)
+    found = model.evaluate(model.parameters(), TensorDataset(x, y)).metrics["product"]
+    assert found == pytest.approx(2 * net(x.bfloat16()).float().sum().item())
+    assert model.train(model.parameters(), TensorDataset(x, y), objective=Alignment()).steps == 1
 
 
 class Tempered(nn.Module):

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
 from torch import nn
 
+_SMALL_VOCABULARY: Final = 1000
+
+
+def _models(module: nn.Module) -> Iterator[Any]:
+    """Yield the models of `transformers` in a module, the outermost first."""
+    return (part for part in module.modules() if hasattr(type(part), "can_generate") and hasattr(part, "config"))
+
 
 def _generators(module: nn.Module) -> Iterator[Any]:
-    """Yield the models in a module that generate text, the outermost first."""
-    for part in module.modules():
-        if hasattr(type(part), "can_generate") and hasattr(part, "config"):
-            model: Any = part
-            if model.can_generate():
-                yield model
+    """Yield those that generate text."""
+    return (model for model in _models(module) if model.can_generate())
 
 
 def is_causal_lm(module: nn.Module) -> bool:
@@ -31,31 +35,40 @@ def is_seq2seq(module: nn.Module) -> bool:
 
 def is_transformers_model(module: nn.Module) -> bool:
     """Return whether the module's outputs are those of a model of `transformers`, with or without adapters."""
-    defining = next(kind for kind in type(module).__mro__ if "forward" in vars(kind))
-    return any(kind.__module__.startswith(("transformers.", "peft.")) for kind in (type(module), defining))
+    return type(module).__module__.startswith("peft.") or has_transformers_forward(module)
+
+
+def has_transformers_forward(module: nn.Module) -> bool:
+    """Return whether the module, or the one inside its adapters, computes with a `forward` of `transformers`."""
+    unwrap = getattr(module, "get_base_model", None) if type(module).__module__.startswith("peft.") else None
+    kinds = type(module if unwrap is None else unwrap()).__mro__
+    return next(kind for kind in kinds if "forward" in vars(kind)).__module__.startswith("transformers.")
 
 
 def uses_labels_only_for_loss(module: nn.Module) -> bool:
     """Return whether the module is known to give the same scores without labels; one that generates text may not."""
-    return is_transformers_model(module) and next(_generators(module), None) is None
+    return has_transformers_forward(module) and next(_generators(module), None) is None
 
 
-def scores_vocabulary(module: nn.Module) -> bool:
-    """Return whether the module gives a score for each position and each word of a vocabulary."""
-    models: Iterator[Any] = (part for part in module.modules() if hasattr(type(part), "can_generate"))
-    return any(model.can_generate() or _has_head(model, "ForMaskedLM", "ForPreTraining", "ForCTC") for model in models)
+def needs_small_batches(module: nn.Module) -> bool:
+    """Return whether the module reads speech, or gives a score for each position and each word of a vocabulary."""
+    for model in _models(module):
+        if model.can_generate() or _has_ctc_head(model):
+            return True
+        with suppress(AttributeError, NotImplementedError):  # most have no such layer
+            if model.get_output_embeddings().out_features > _SMALL_VOCABULARY:
+                return True
+    return False
 
 
 def find_ctc_reduction(module: nn.Module) -> str | None:
     """Return how a model of speech or handwriting reduces the CTC losses of its samples; None for other modules."""
-    for part in module.modules():
-        if isinstance(part, nn.CTCLoss):
-            return "mean"  # modules often divide its sum themselves
-        if hasattr(type(part), "can_generate") and _has_head(part, "ForCTC"):
-            is_summed = getattr(getattr(part, "config", None), "ctc_loss_reduction", None) == "sum"
-            return "sum" if is_summed and is_transformers_model(module) else "mean"
-    return None
+    if model := next(filter(_has_ctc_head, _models(module)), None):
+        is_summed = getattr(model.config, "ctc_loss_reduction", None) == "sum"
+        return "sum" if is_summed and has_transformers_forward(module) else "mean"
+    # Other modules often divide a sum by the batch size themselves.
+    return "mean" if any(isinstance(part, nn.CTCLoss) for part in module.modules()) else None
 
 
-def _has_head(model: nn.Module, *endings: str) -> bool:
-    return any(kind.__name__.endswith(endings) for kind in type(model).__mro__)
+def _has_ctc_head(model: nn.Module) -> bool:
+    return any(kind.__name__.endswith("ForCTC") for kind in type(model).__mro__)

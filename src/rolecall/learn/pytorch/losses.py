@@ -15,9 +15,9 @@ from torch import nn
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.core.notices import warn_once
 from rolecall.learn.data.access import reveal
-from rolecall.learn.pytorch.internals import tree_leaves
+from rolecall.learn.pytorch.internals import tree_leaves, tree_map_only
 from rolecall.learn.pytorch.language import find_ctc_reduction, is_causal_lm, is_transformers_model
-from rolecall.learn.pytorch.reading import HALF_PRECISION, cast_floats, cast_masks, dtype_of
+from rolecall.learn.pytorch.reading import HALF_PRECISION, cast_floats, dtype_of
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -35,7 +35,6 @@ class Criterion:
     """Whether the loss takes the tensor of scores, and nothing else of the outputs."""
     is_causal = False
     """Whether the module is a causal language model."""
-    _refuses_masks = False
     dtype = torch.float32
     """The module's dtype."""
     ignored_label: int | None = None
@@ -45,14 +44,14 @@ class Criterion:
         self.name, self.function = name, function
         self.is_sum = _option(function, "reduction") == "sum"
         """Whether the loss of a batch is the sum of those of its parts, and not their mean."""
-        self.takes_masks = type(self) is Criterion
-        """Whether boolean targets stay booleans. A function that refuses them is called again with 0 and 1."""
+        self.is_function = type(self) is Criterion
+        """Whether it is the user's own."""
 
     def __call__(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the loss; raise `CallerError`, which names shapes and dtypes, where the function fails."""
         if self.needs_only_scores:
             outputs = self._scores(outputs, targets)
-        outputs, targets = self.fitted(outputs, cast_masks(targets) if self._refuses_masks else targets)
+        outputs, targets = self.fitted(outputs, targets)
         try:
             value = self.function(outputs, targets)
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
@@ -63,12 +62,11 @@ class Criterion:
         return self._single(value)
 
     def _without_masks(self, outputs: torch.Tensor, targets: torch.Tensor, refusal: Exception) -> torch.Tensor:
-        value = self(outputs, cast_masks(targets))
-        self._refuses_masks = True  # from now on, since a batch of two could index two classes without an error
-        problem = f"loss {self.name!r} refuses boolean targets ({summary_of(refusal).rstrip('.')})"
-        warn_once(
-            f"{problem}, so it gets them as 0 and 1. If they are labels, give integers.", key=f"{self.name} masks"
-        )
+        """Return the loss with the masks among several targets as integers, which `1 - mask` needs."""
+        integers = tree_map_only(torch.Tensor, lambda each: each.long() if each.dtype == torch.bool else each, targets)
+        value = self(outputs, integers)
+        problem = f"loss {self.name!r} failed with boolean targets ({summary_of(refusal).rstrip('.')})"
+        warn_once(f"{problem}, so it got them as the integers 0 and 1. Give integers.", key=f"{self.name} masks")
         return value
 
     def on(self, device: torch.device) -> Criterion:
@@ -140,14 +138,14 @@ class Criterion:
         found = scores(outputs)
         if not isinstance(found, torch.Tensor) or not isinstance(targets, torch.Tensor):
             return _NOTHING
-        return self._hits(found, cast_masks(targets))
+        return self._hits(found, targets)
 
     def compared(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
         """Return outputs and targets as metrics take them: where there are classes, a row of scores for each label."""
         found = scores(outputs)
         if not isinstance(found, torch.Tensor) or not isinstance(targets, torch.Tensor):
             return found, targets
-        return self._compared(found, cast_masks(targets))
+        return self._compared(found, targets)
 
     def _hits(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         classes = self._as_classes(outputs, targets)
@@ -191,13 +189,13 @@ class Classes(Criterion):
         super().__init__(name, function)
         ignored = _option(function, "ignore_index")
         self.ignored_label = self._ignored = -100 if ignored is None else int(ignored)
-        self._layouts: set[str] = set()
+        self._layouts, self._share_layouts = set[str](), list[bool]()  # the copies for other devices share both
 
     def fitted(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         if targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] > 1 and not targets.is_floating_point():
             return outputs, targets  # the usual form, in a fifth of the time
         if outputs.shape == targets.shape and outputs.ndim > 1 and outputs.shape[1] > 1:
-            if outputs.ndim == 3 and not _adds_up(targets, -1) and _adds_up(targets, 1):
+            if outputs.ndim == 3 and self._has_shares_second(targets):
                 outputs, targets = outputs.mT, targets.mT
             shares = self._probabilities(targets, outputs.dtype)
             return (outputs.flatten(0, 1), shares.flatten(0, 1)) if outputs.ndim == 3 else (outputs, shares)
@@ -215,12 +213,20 @@ class Classes(Criterion):
         targets = self._labels(targets)
         return (outputs.flatten(0, -2), targets.flatten()) if dim != 1 else (outputs, targets)
 
+    def _has_shares_second(self, shares: torch.Tensor) -> bool:
+        """Return whether soft labels are (sample, class, position); it is remembered, as `vmap` cannot read values."""
+        if not self._share_layouts:
+            is_last, is_second = _adds_up(shares, -1), _adds_up(shares, 1)
+            if not (is_last and is_second):
+                self._share_layouts.append(is_second)
+        return bool(self._share_layouts) and self._share_layouts[0]
+
     def _warn_of_two_layouts(self, layout: str) -> None:
         self._layouts.add(layout)
         if len(self._layouts) > 1:
             warn_once(
                 f"loss {self.name!r}: the outputs are (sample, class, position), but a batch with as many positions as "
-                "classes is read as (sample, position, class), which gives a wrong loss. Return them in that order."
+                "classes is read the other way, which gives a wrong loss. Return them as (sample, position, class)."
             )
 
     def counted(self, outputs: Any, targets: Any, samples: int) -> float:

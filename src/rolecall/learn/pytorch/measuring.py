@@ -16,7 +16,7 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import MOST_METRICS, as_number, metrics_fault
 from rolecall.learn.model import NO_TENSORS
-from rolecall.learn.pytorch.internals import tree_map_only
+from rolecall.learn.pytorch.internals import tree_leaves, tree_map_only
 from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, described
 from rolecall.learn.pytorch.metric_states import (
     get_task,
@@ -28,6 +28,7 @@ from rolecall.learn.pytorch.metric_states import (
     with_states,
 )
 from rolecall.learn.pytorch.metric_values import compute_value, widen_regression
+from rolecall.learn.pytorch.reading import HALF_PRECISION
 
 _GUESSES = "#guesses"
 """A state of ours: how many batches torchmetrics has taken for logits, and how many for probabilities."""
@@ -95,6 +96,8 @@ class Measurement:
     @torch.no_grad()
     def _add(self, outputs: Any, targets: torch.Tensor, loss: Criterion) -> None:
         compared = _on_cpu(loss.compared(outputs, targets))
+        if any(getattr(leaf, "dtype", None) == torch.float32 for leaf in tree_leaves(compared[1])):
+            compared = tree_map_only(torch.Tensor, _widened, compared)  # so that outputs and targets go together
         for name, metric in self._objects.items():
             is_known = type(metric).__module__.startswith("torchmetrics.")
             found, wanted = compared
@@ -174,6 +177,10 @@ def _on_cpu(pair: tuple[Any, Any]) -> tuple[Any, Any]:
     """Return outputs and targets on the processor, without what their gradients would need."""
     outputs, targets = tree_map_only(torch.Tensor, lambda value: value.detach().cpu(), pair)
     return outputs, targets
+
+
+def _widened(value: torch.Tensor) -> torch.Tensor:
+    return value.float() if value.dtype in HALF_PRECISION else value
 
 
 def _called(name: str, function: Callable[..., Any], *arguments: Any) -> Any:

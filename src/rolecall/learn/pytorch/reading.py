@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, cached_property
-from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
@@ -21,7 +20,7 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import Dataset, Indices, as_numbers
 from rolecall.learn.data.items import LABELS, OWN_LOOPS, ItemDataset
 from rolecall.learn.pytorch.devices import CPU
-from rolecall.learn.pytorch.language import is_seq2seq, is_transformers_model
+from rolecall.learn.pytorch.language import has_transformers_forward, is_seq2seq
 
 Inputs: TypeAlias = torch.Tensor | tuple[torch.Tensor, ...] | dict[str, torch.Tensor]
 
@@ -121,21 +120,22 @@ def _has_embedding(module: nn.Module) -> bool:
 
 def dtype_of(module: nn.Module) -> torch.dtype:
     """Return the dtype of the first layer; a single number, such as a temperature, may have another."""
-    floats = (parameter for parameter in module.parameters() if parameter.is_floating_point())
-    first = next(floats, None)
-    if first is None:
-        return torch.float32
-    return next((each for each in chain([first], floats) if each.numel() > 1), first).dtype
+    return _first_dtype(module.parameters())
+
+
+def _first_dtype(parameters: Iterable[nn.Parameter]) -> torch.dtype:
+    of_number: torch.dtype | None = None
+    for parameter in parameters:
+        if parameter.is_floating_point():
+            if parameter.numel() > 1:
+                return parameter.dtype
+            of_number = of_number or parameter.dtype
+    return of_number or torch.float32
 
 
 def cast_floats(values: Any, dtype: torch.dtype) -> Any:
     """Return a tensor, or a tuple or dict of tensors, with floats in a dtype."""
     return _each(lambda value: value.to(dtype) if value.is_floating_point() else value, values)
-
-
-def cast_masks(values: Any) -> Any:
-    """Return a tensor, or a tuple or dict of tensors, with booleans as int64."""
-    return _each(lambda value: value.long() if value.dtype == torch.bool else value, values)
 
 
 class BatchReader:
@@ -148,11 +148,11 @@ class BatchReader:
         device: torch.device | None = None,
         *,
         parameters: Sequence[nn.Parameter] = (),
-        keeps_masks: bool = False,
+        for_function: bool = False,
     ) -> None:
         """Read batches onto a device, by default that of the module, whose `parameters` the caller may have listed.
 
-        Boolean targets become labels 0 and 1, unless it `keeps_masks`.
+        `for_function` says that a loss function of the user's gets the targets.
         """
         first = parameters[0] if parameters else next(module.parameters(), None)
         self._device = device or (CPU if first is None else first.device)
@@ -162,11 +162,11 @@ class BatchReader:
         else:
             self._x = as_numbers(data.x, f"dataset {self._name!r}: samples")
             self._y = as_numbers(data.y, f"dataset {self._name!r}: labels")
-        is_typical = first is not None and first.is_floating_point() and first.numel() > 1
-        self._dtype = first.dtype if first is not None and is_typical else dtype_of(module)
+        self._dtype = _first_dtype(parameters or module.parameters())
         self._target_dtype = torch.float32 if self._dtype in HALF_PRECISION else self._dtype
         self._scales: bool | None = None
-        self._keeps_masks, self._is_first = keeps_masks, True
+        self._for_function, self._is_first = for_function, True
+        self._image_shape: tuple[int, ...] = ()
         self.may_draw = isinstance(data, ItemDataset) and not _only_indexes(data)
         """Whether reading runs code of the user's, which may use random numbers."""
 
@@ -203,11 +203,10 @@ class BatchReader:
         if isinstance(inputs, dict):
             inputs = self._arguments(inputs)
         inputs = self._input(inputs) if isinstance(inputs, torch.Tensor) else _each(self._part, inputs)
-        targets = _each(self._target, targets)
+        targets = self._target(targets) if isinstance(targets, torch.Tensor) else _each(self._target_part, targets)
         if isinstance(inputs, dict) and targets is not None:  # a module that takes labels computes its own loss
-            is_exact = self._dtype == self._target_dtype or is_transformers_model(self._module)
-            labels = cast_masks(targets) if self._keeps_masks else targets
-            inputs |= dict.fromkeys(self._label_names, labels if is_exact else self.narrow(labels))
+            is_exact = self._dtype == self._target_dtype or has_transformers_forward(self._module)
+            inputs |= dict.fromkeys(self._label_names, targets if is_exact else self.narrow(targets))
         return inputs, targets
 
     def _input(self, value: torch.Tensor) -> torch.Tensor:
@@ -215,19 +214,16 @@ class BatchReader:
             if self._scales is None:
                 self._scales = self._holds_images(value)
             if self._scales:
+                self._image_shape = value.shape[1:]
                 return value.to(self._dtype).div_(255)
             return value.to(torch.int64 if _has_embedding(self._module) else self._dtype)
         if value.dtype == self._dtype or not value.is_floating_point():
             return value
-        return self._rounded(value, self._dtype, "samples")
-
-    def _rounded(self, value: torch.Tensor, dtype: torch.dtype, part: str) -> torch.Tensor:
-        """Convert floats, and warn where whole numbers, such as timestamps, become equal."""
-        is_checked = self._is_first and value.dtype == torch.float64 != dtype and value.layout is torch.strided
+        is_checked = self._is_first and value.dtype == torch.float64 and value.layout is torch.strided
         if is_checked and value.numel() and 2**24 < float(value.detach().abs().max()) < math.inf:
-            problem = f"float64 {part} above 2**24 are rounded to {str(dtype)[6:]}, which loses whole numbers"
+            problem = f"float64 samples above 2**24 are rounded to {str(self._dtype)[6:]}, which loses whole numbers"
             warn_once(f"{problem}. Subtract an offset or scale them first, or use module.double().")
-        return value.to(dtype)
+        return value.to(self._dtype)
 
     def _holds_images(self, batch: torch.Tensor) -> bool:
         """Return whether bytes are pixels, and warn where they may be something else.
@@ -246,15 +242,26 @@ class BatchReader:
         return value if value.dtype == torch.uint8 and value.ndim < 4 else self._input(value)
 
     def _target(self, value: torch.Tensor) -> torch.Tensor:
-        if value.dtype == torch.int64 or value.is_complex() or (self._keeps_masks and value.dtype == torch.bool):
+        if value.dtype == torch.int64 or value.is_complex():
             return value
         if value.is_floating_point():
-            return self._rounded(value, self._target_dtype, "targets")
-        is_image = self._is_first and self._scales and value.dtype == torch.uint8 and value.ndim == 4
-        if is_image and len(value.unique()) > _MOST_MASK_LEVELS:
+            return value.to(self._target_dtype)
+        if self._is_first:
+            self._warn_of_conversion(value)
+        return value.long()
+
+    def _target_part(self, value: torch.Tensor) -> torch.Tensor:
+        """Return one of several targets, among which booleans are masks and not labels."""
+        return value if value.dtype == torch.bool else self._target(value)
+
+    def _warn_of_conversion(self, targets: torch.Tensor) -> None:
+        if targets.dtype == torch.bool and self._for_function:
+            cure = "If it indexes with them or uses `~`, call .bool() first. If they are labels, give integers"
+            warn_once(f"The loss function gets boolean targets as the integers 0 and 1. {cure}.")
+        is_like_samples = targets.dtype == torch.uint8 and self._scales and targets.shape[1:] == self._image_shape
+        if is_like_samples and len(torch.unique(targets)) > _MOST_MASK_LEVELS:
             cure = "If they are images too, give y.astype('float32') / 255; if they are classes, y.astype('int64')"
             warn_once(f"uint8 samples are divided by 255, but uint8 targets are not. {cure}.")
-        return value.long()
 
     @cached_property
     def _names(self) -> dict[str, bool]:

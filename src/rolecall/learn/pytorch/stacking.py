@@ -197,7 +197,7 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
     device, mu = device_here(model.device), first.settings["mu"]
     with model.copies.borrowed(first.state, device, reuse=False) as module:
         parameters = [*module.parameters()]
-        reader = partial(BatchReader, module=module, parameters=parameters, keeps_masks=model.loss.takes_masks)
+        reader = partial(BatchReader, module=module, parameters=parameters, for_function=model.loss.is_function)
         readers = [reader(client.data) for client in clients]
         optimizer = model.optimizer(parameters.copy(), first.settings["lr"])  # its maker may look at shapes
         tensors = module.state_dict(keep_vars=True)

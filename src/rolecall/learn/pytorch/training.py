@@ -28,7 +28,7 @@ from rolecall.learn.model import Score, stop_if_cancelled
 from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import select_entries
 from rolecall.learn.pytorch.internals import BatchNorm, count_writes
-from rolecall.learn.pytorch.language import scores_vocabulary
+from rolecall.learn.pytorch.language import needs_small_batches
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
 from rolecall.learn.pytorch.minimizing import Minimization
@@ -124,7 +124,7 @@ def train(
         warn_of_penalties(minimization.penalizing)
     set_training_mode(lent, minimization)
     module, parameters = lent.module, lent.list_parameters()
-    reader = BatchReader(data, module, parameters=parameters, keeps_masks=loss.takes_masks)
+    reader = BatchReader(data, module, parameters=parameters, for_function=loss.is_function)
     mean, measurement, steps, samples, current = _Mean(), measure(), 0, 0, 0
     is_on_gpu = bool(parameters) and not parameters[0].is_cpu
     with closing(_hold_generators(module, batches)) if is_on_gpu else nullcontext(batches) as held:
@@ -183,7 +183,7 @@ def compute_gradients(
     """Leave the batch's mean gradient in the module; return its loss."""
     set_training_mode(lent, minimization)
     module, parameters = lent.module, lent.list_parameters()
-    reader = BatchReader(data, module, parameters=parameters, keeps_masks=loss.takes_masks)
+    reader = BatchReader(data, module, parameters=parameters, for_function=loss.is_function)
     value, _ = _backward(module, reader, batch, loss, stream, technique, minimization)
     _require_gradients(module, parameters)
     return value
@@ -309,8 +309,8 @@ def _backward_part(
         total = value
         if minimization is not None:
             with technique.casting(module):
-                given = technique.repairs.apply(inputs)
-                total = minimization.add_penalties(value, given, outputs, targets, share if loss.is_sum else 1.0)
+                given, wanted = technique.repairs.apply(inputs), reader.narrow(targets)
+                total = minimization.add_penalties(value, given, outputs, wanted, share if loss.is_sum else 1.0)
         if total.requires_grad:
             (total if weight == 1 else total * weight).backward()  # type: ignore[no-untyped-call]
     if measurement is not None:
@@ -364,7 +364,7 @@ def score(
         hits.add(found.cpu().to(torch.float64).mean().item(), found.numel())  # Apple's GPUs have no float64
         measurement.add(outputs, targets, of_batch)
 
-    reader = BatchReader(data, module, keeps_masks=loss.takes_masks)
+    reader = BatchReader(data, module, for_function=loss.is_function)
     _test_batches(module.eval(), data, reader, stream, technique, borrow, add)
     metrics = measurement.values()
     labels = int(hits.count) if hits.count == losses.count != len(data) else None
@@ -399,7 +399,7 @@ def _test_batches(
                 for found in zip(inputs, apply(forward, copies, inputs), targets, map(len, some), strict=True):
                     add(*found)
 
-    usual = TEXT_TEST_BATCH if scores_vocabulary(module) else TEST_BATCH
+    usual = TEXT_TEST_BATCH if needs_small_batches(module) else TEST_BATCH
     size = min(TEST_BATCH, loader_batch_size(data) or usual)  # a user's may be all that memory has room for
     first, *rest = in_order(len(data), size)
     threads = min(TEST_THREADS, usable_cores(), len(rest) // 2)
