@@ -197,7 +197,7 @@ def to_array(name: str, value: Any) -> tuple[str, Array]:
     dtype = array.dtype.newbyteorder("=").name
     if dtype not in DTYPES:
         raise WrongType(f"tensor {name!r}", f"an array of {', '.join(DTYPES)}", f"{type(value).__name__} of {dtype}")
-    return dtype, array
+    return dtype, array.view(np.uint16) if dtype == "bfloat16" else array  # that of JAX
 
 
 @lru_cache(maxsize=64)

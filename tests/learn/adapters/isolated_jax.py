@@ -171,3 +171,37 @@ def test_training_loss_is_that_of_the_last_epoch():
     model = JaxModel(np.zeros(1, np.float32), sum_of_weights)
     update = model.fit(model.parameters(), TARGETS, epochs=3, batch_size=32, lr=1.0)
     assert update.loss == pytest.approx((-4 * 32 - 5 * 16) / 48)
+
+
+def test_several_targets_are_refused():
+    from torch.utils.data import DataLoader
+
+    model = JaxModel(np.zeros(4), lambda w, x, y: (y[1] * (x @ w - y[0]) ** 2).mean())
+    with pytest.raises(rc.errors.CallerError, match="several targets"):
+        model.evaluate(model.parameters(), DataLoader([(x, (1.0, 0.5)) for x in X], 8))
+
+
+def test_samples_of_different_sizes_are_tested_in_the_batches_of_their_loader():
+    from torch.utils.data import DataLoader
+
+    rows = [(X[:length], np.float32(length)) for length in (2, 3, 2)]
+    model = JaxModel(np.ones(4), lambda w, x, y: squared_error(w, x.mean(1), y))
+    expected = np.mean([(x.mean(0).sum() - y) ** 2 for x, y in rows])
+    assert model.evaluate(model.parameters(), DataLoader(rows, 1)).loss == pytest.approx(expected, rel=1e-5)
+
+
+def test_bfloat16_trains_as_in_optax():
+    def with_mean(params, x, y):
+        mean = (0.5 * params["mean"] + 0.5 * x.mean(0)).astype(jax.numpy.bfloat16)
+        return squared_error(params["w"], x, y), {}, {"mean": mean}
+
+    zeros, optimizer = jax.numpy.zeros(4, jax.numpy.bfloat16), optax.sgd(0.125, momentum=0.5)
+    model = JaxModel({"w": zeros, "mean": zeros}, with_mean, optimizer, state="mean")
+    assert {entry.name: entry.part for entry in model.parameters().spec} == {"w": "trained", "mean": "statistics"}
+    data = learn.ArrayDataset(X, X.sum(1))
+    app = fedavg.app(model, [data], test=data, rounds=3, batch_size=len(X), keep_optimizer=True)
+    found, w, state = model.export(rc.run_sync(app, seed=1).final)["w"], zeros, optimizer.init(zeros)
+    for _ in range(3):
+        updates, state = optimizer.update(jax.grad(squared_error)(w, X, data.y), state)
+        w = optax.apply_updates(w, updates)
+    assert found.dtype == jax.numpy.bfloat16 and np.allclose(np.float32(found), np.float32(w), rtol=2**-6)

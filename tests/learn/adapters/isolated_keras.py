@@ -300,3 +300,32 @@ def test_loader_keeps_its_order_and_the_loss_is_of_the_last_epoch(drop_last):
     assert_close(history.final.values(), model.get_weights())
     assert history.last("trained") == 2 * kept
     assert history.last("train_loss") == pytest.approx(fitted.history["loss"][-1], rel=1e-5)
+
+
+def test_samples_of_different_sizes_are_tested_in_the_batches_of_their_loader():
+    from torch.utils.data import DataLoader
+
+    model = keras.Sequential([keras.Input((None, 4)), layers.GlobalAveragePooling1D(), layers.Dense(1)])
+    model.compile("sgd", "mse")
+    rows = [(X[at : at + length], np.float32([at])) for at, length in enumerate((2, 2, 3))]
+    expected, adapter = np.mean([model.evaluate(x[None], y[None], verbose=0) for x, y in rows]), KerasModel(model)
+    assert adapter.evaluate(adapter.parameters(), DataLoader(rows, 2)).loss == pytest.approx(expected, rel=1e-5)
+
+
+def test_bfloat16_weights_train():
+    model = keras.Sequential([keras.Input((4,)), layers.Dense(1, dtype="bfloat16", kernel_initializer="zeros")])
+    model.compile(keras.optimizers.SGD(0.125), "mse")
+    adapter, data = KerasModel(model), learn.ArrayDataset(X, X.sum(1))
+    found = adapter.fit(adapter.parameters(), data, epochs=3, batch_size=len(X)).params
+    model.fit(data.x, data.y, epochs=3, batch_size=len(X), verbose=0)
+    expected = keras.ops.convert_to_numpy(keras.ops.cast(model.weights[0], "float32"))
+    assert np.allclose(found["0.kernel"], expected, rtol=2**-6)
+
+
+@pytest.mark.parametrize(("target", "keeps", "warns"), [(1e4, False, True), (1e4, True, False), (0, False, False)])
+def test_steps_that_loss_scaling_skips_in_each_round_are_reported(target, keeps, warns, caplog):
+    model = keras.Sequential([keras.Input((4,)), layers.Dense(1, dtype="mixed_float16", kernel_initializer="zeros")])
+    model.compile(keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.01)), "mse")
+    adapter, data = KerasModel(model), learn.ArrayDataset(X, np.full(len(X), target, np.float32))
+    adapter.train(adapter.parameters(), data, keep_optimizer=keeps)
+    assert ("loss scaling" in caplog.text) == warns

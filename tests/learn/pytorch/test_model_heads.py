@@ -108,6 +108,47 @@ def test_torchmetrics_get_the_next_tokens_of_a_causal_model():
     assert found.metrics["share"] == pytest.approx(hits.double().mean().item())
 
 
+@pytest.mark.parametrize("is_shifted", [False, True])
+def test_a_decoder_that_does_not_shift_its_labels_learns_the_next_token(is_shifted):
+    import transformers
+
+    sizes = {"vocab_size": 4, "d_model": 8, "decoder_layers": 1, "decoder_attention_heads": 1, "decoder_ffn_dim": 8}
+    net = transformers.BartForCausalLM(transformers.BartConfig(dropout=0.0, init_std=1.0, **sizes)).eval()
+    tokens = torch.randint(4, (4, 9))
+    inputs, labels = (tokens[:, :-1], tokens[:, 1:]) if is_shifted else (tokens, tokens)
+    rows = [{"input_ids": x, "labels": y} for x, y in zip(inputs, labels, strict=True)]
+    logits, model = net(tokens[:, :-1]).logits, TorchModel(net)
+    expected, found = F.cross_entropy(logits.mT, tokens[:, 1:]).item(), score(model, rows)
+    assert found.accuracy == pytest.approx((logits.argmax(2) == tokens[:, 1:]).double().mean().item())
+    assert found.loss == pytest.approx(expected) == model.fit(model.parameters(), DataLoader(rows, 4)).loss
+
+
+def segformer():
+    import transformers
+
+    sizes = {"depths": [1], "sr_ratios": [1], "hidden_sizes": [8], "num_attention_heads": [1], "mlp_ratios": [1]}
+    sizes |= {"patch_sizes": [7], "strides": [4], "num_encoder_blocks": 1, "decoder_hidden_size": 8}
+    return transformers.SegformerForSemanticSegmentation(transformers.SegformerConfig(initializer_range=1.0, **sizes))
+
+
+class Segmenter(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer, self.criterion = nn.Conv2d(3, 2, 1), nn.CrossEntropyLoss(ignore_index=255)
+
+    def forward(self, pixel_values, labels):
+        return {"loss": self.criterion(self.layer(pixel_values), labels)}
+
+
+@pytest.mark.parametrize("make", [segformer, Segmenter])
+def test_a_label_that_the_modules_loss_ignores_does_not_count(make):
+    net, x, y = make().eval(), torch.randn(4, 3, 16, 16), torch.zeros(4, 16, 16, dtype=torch.long)
+    y[2:], y[2:, 2:] = 1, 255
+    rows = [{"pixel_values": image, "labels": mask} for image, mask in zip(x, y, strict=True)]
+    expected = net(pixel_values=x, labels=y)["loss"].item()
+    assert score(TorchModel(net), rows, batch_size=1).loss == pytest.approx(expected, rel=1e-5)
+
+
 def test_a_function_of_batches_with_different_lengths_is_told_what_to_do():
     metrics = {"share": lambda outputs, labels: (outputs.argmax(-1) == labels).double().mean()}
     net, rows = bert("TokenClassification", num_labels=5), tagged(6, 9)
@@ -217,7 +258,7 @@ def test_a_users_module_with_adapters_keeps_its_labels():
 def test_metrics_and_objectives_can_multiply_outputs_and_targets_of_half_precision():
     class Alignment(Objective):
         def penalty(self, net, inputs, outputs, context):
-            return (context.outputs.T @ context.targets).sum()
+            return (outputs.T @ context.targets).sum()
 
     x, y = torch.ones(4, 2), torch.ones(4, 2)
     net, metrics = nn.Linear(2, 2).to(torch.bfloat16), {"product": lambda outputs, y: (outputs.T @ y).sum()}

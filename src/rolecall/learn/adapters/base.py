@@ -17,7 +17,7 @@ from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import ArrayDataset, BatchOrder, Dataset, as_float, count_epoch
-from rolecall.learn.data.items import ItemDataset, dataset_of
+from rolecall.learn.data.items import ItemDataset, dataset_of, loader_batch_size
 from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, Update
 
 FIXED_LR: Final = 1.0
@@ -42,6 +42,8 @@ class AdapterRun(NamedTuple):
     memory: Tensors
     losses: list[tuple[float, int]]
     extra: Tensors = NO_TENSORS
+    has_overflowed: bool = False
+    """Whether loss scaling has skipped a step and lowered its scale."""
 
 
 class ModelAdapter:
@@ -133,7 +135,10 @@ class GradientAdapter(ModelAdapter, ABC):
         taken = range(epochs * per_epoch) if steps is None else steps
         batches = _read_steps(data, taken, batch_size, seed)
         found = self._run(params, batches, self._choose_lr(lr), memory if keep_optimizer else None, mu, control)
-        if taken and lr != 0 and not keep_optimizer and found.params.only("trained") == params.only("trained"):
+        if found.has_overflowed and not keep_optimizer:
+            problem = "loss scaling skips steps until its scale fits, and starts from the same scale in each round"
+            warn_once(f"{type(self).__name__}: {problem}. Give keep_optimizer=True, or lower its initial_scale.")
+        elif taken and lr != 0 and not keep_optimizer and found.params.only("trained") == params.only("trained"):
             cure = "If its optimizer accumulates gradients or warms up, give keep_optimizer=True"
             warn_once(f"{type(self).__name__}: a round of training did not change the weights. {cure}.")
         measured = found.losses[-per_epoch:] if steps is None else found.losses  # the last epoch, as with torch
@@ -199,12 +204,22 @@ def read_arrays(data: Dataset, indices: Array | None = None) -> tuple[Array, Arr
     at = np.arange(len(data)) if indices is None else indices
     x, y = data.reader()(at) if isinstance(data, ItemDataset) else (data.x[at], data.y[at])
     if isinstance(x, Mapping | tuple):
-        raise CallerError("A sample has several inputs, but this model takes one array. Concatenate them.")
+        cure = "Concatenate them. Items of (sample, label, weight) are not supported"
+        raise CallerError(f"A sample has several inputs, but this model takes one array. {cure}.")
+    if isinstance(y, Mapping | tuple | list):
+        raise CallerError("A sample has several targets, but this model takes one array. Stack them as columns.")
     x = as_float(np.asarray(x)) if has_named_images(data) else np.asarray(x)
     if x.dtype == np.uint8:
         unlike = "unlike those of named datasets and of the partition `noise`, which are divided by 255"
         warn_once(f"Your uint8 samples reach the model unscaled, {unlike}. To choose the scale, give floats.")
     return x, np.asarray(y)
+
+
+def list_test_batches(data: Dataset) -> list[Array]:
+    """Return the indices of each batch of a test; those of a `DataLoader` may be all that fit together."""
+    require_samples(data)
+    size = min(TEST_BATCH_SIZE, loader_batch_size(data) or TEST_BATCH_SIZE)
+    return np.split(np.arange(len(data)), range(size, len(data), size))
 
 
 def pack_optimizer(arrays: Iterable[Any]) -> Tensors:

@@ -18,14 +18,13 @@ from rolecall.core.tensor_buffers import Array, Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.adapters.base import (
     FIXED_LR,
-    TEST_BATCH_SIZE,
     GradientAdapter,
     SeededBatch,
     choose_state,
+    list_test_batches,
     make_score,
     pack_optimizer,
     read_arrays,
-    require_samples,
 )
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.data.items import dataset_of
@@ -70,7 +69,9 @@ class JaxModel(GradientAdapter):
             raise ConfigError("JaxModel", f"params has no key {missing[0]!r}", hint="Give top-level keys as state=")
         self._names = jax.tree_util.tree_map_with_path(lambda path, _: _name_leaf(path), tree)
         kept = _flatten(_split(tree, self._state)[1])
-        parts: dict[str, Part] = {name: "statistics" if a.dtype.kind == "f" else "counter" for name, a in kept.items()}
+        parts: dict[str, Part] = {
+            name: "statistics" if "float" in a.dtype.name else "counter" for name, a in kept.items()
+        }
         self._params = Tensors(_flatten(tree), parts)
         if len(self._params) != len(jax.tree.leaves(tree)):
             raise ConfigError("JaxModel", "two leaves of params have the same path", hint="Remove dots from its keys")
@@ -96,11 +97,10 @@ class JaxModel(GradientAdapter):
 
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss and its metrics, averaged over the samples."""
-        require_samples(data := dataset_of(data))
-        tree, sums = self.export(params), dict[str, Any]()
-        for start in range(0, len(data), TEST_BATCH_SIZE):
-            x, y = read_arrays(data, np.arange(start, min(len(data), start + TEST_BATCH_SIZE)))
-            loss, metrics, _ = _jit(_call_loss, 2)(self._loss, False, tree, SeededBatch(x, y, start))
+        data, tree, sums = dataset_of(data), self.export(params), dict[str, Any]()
+        for indices in list_test_batches(data):
+            x, y = read_arrays(data, indices)
+            loss, metrics, _ = _jit(_call_loss, 2)(self._loss, False, tree, SeededBatch(x, y, int(indices[0])))
             for name, value in {**metrics, "loss": loss}.items():
                 sums[name] = sums.get(name, 0) + np.asarray(value, np.float64) * len(y)
         return make_score({name: total / len(data) for name, total in sums.items()}, len(data))
@@ -114,7 +114,8 @@ class JaxModel(GradientAdapter):
     def _step(self, params: Tensors, values: Tensors, lr: float, memory: Tensors | None) -> tuple[Tensors, Tensors]:
         names, _ = _split(self._names, self._state)
         tree, gradient = _unflatten(names, params), _unflatten(names, values)
-        tree, state = _jit(_update, 1)(self._optimizer, lr, tree, gradient, list(memory.values()) if memory else [])
+        kept = [*_view_arrays(memory).values()] if memory else []
+        tree, state = _jit(_update, 1)(self._optimizer, lr, tree, gradient, kept)
         return params.replace(Tensors(_flatten(tree))), pack_optimizer(state)
 
 
@@ -150,7 +151,13 @@ def _flatten(tree: Any) -> dict[str, Array]:
 
 
 def _unflatten(names: Any, tensors: Tensors) -> Any:
-    return _import_jax()[0].tree.map(tensors.__getitem__, names)
+    return _import_jax()[0].tree.map(_view_arrays(tensors).__getitem__, names)
+
+
+def _view_arrays(tensors: Tensors) -> dict[str, Array]:
+    """Return the arrays with JAX's bfloat16, where `Tensors` shows the bits."""
+    half = _import_jax()[0].numpy.bfloat16
+    return {e.name: tensors[e.name].view(half) if e.dtype == "bfloat16" else tensors[e.name] for e in tensors.spec}
 
 
 def _split(tree: Any, state: tuple[str, ...]) -> tuple[Any, dict[str, Any]]:

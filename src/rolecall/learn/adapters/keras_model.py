@@ -24,11 +24,13 @@ from rolecall.learn.adapters.base import (
     GradientAdapter,
     SeededBatch,
     choose_state,
+    list_test_batches,
     make_score,
     pack_optimizer,
     read_arrays,
 )
 from rolecall.learn.data.dataset import Dataset, to_numpy
+from rolecall.learn.data.items import dataset_of, loader_batch_size
 from rolecall.learn.model import Gradient, Score, Trained
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
@@ -131,12 +133,16 @@ class KerasModel(GradientAdapter):
 
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss and the metrics that the model was compiled with."""
-        x, y = read_arrays(data)
+        if loader_batch_size(data := dataset_of(data)):
+            batches = [read_arrays(data, indices) for indices in list_test_batches(data)]
+            given: dict[str, Any] = {"x": (batch for batch in batches), "steps": len(batches)}
+        else:
+            given = dict(zip("xy", read_arrays(data), strict=True), batch_size=TEST_BATCH_SIZE)
         with self._holding(params) as model, self._seeded(0):
-            found = model.evaluate(x, y, batch_size=TEST_BATCH_SIZE, verbose=0, return_dict=True)
+            found = model.evaluate(**given, verbose=0, return_dict=True)
         found = dict(zip(found, _read(found.values()), strict=True))
         accuracy = next((found[name] for name in _ACCURACIES if name in found), np.nan)
-        return make_score({"accuracy": accuracy} | found, len(y))
+        return make_score({"accuracy": accuracy} | found, len(data))
 
     @contextmanager
     def _holding(self, params: Tensors) -> Iterator[Any]:
@@ -192,7 +198,10 @@ class KerasModel(GradientAdapter):
                     model.reset_metrics()
                     losses.append((float(model.train_on_batch(x, y, return_dict=True).get("loss", np.nan)), len(y)))
                 _clear_gradients(model)
-            return AdapterRun(self._finalize_params(), pack_optimizer(_read(model.optimizer.variables)), losses)
+            scale = getattr(model.optimizer, "dynamic_scale", None)
+            is_lowered = scale is not None and bool(_read([scale])[0] < model.optimizer.initial_scale)
+            params, memory = self._finalize_params(), pack_optimizer(_read(model.optimizer.variables))
+            return AdapterRun(params, memory, losses, has_overflowed=is_lowered)
 
     def _differentiate(self, params: Tensors, batch: SeededBatch) -> Gradient:
         self.require_gradients()
@@ -241,7 +250,8 @@ def _import_keras() -> Any:
 
 def _read(variables: Iterable[Any]) -> list[Any]:
     values = (getattr(each, "value", each) for each in variables)
-    return [np.array(to_numpy(value)) for value in values]
+    arrays = (np.array(to_numpy(value)) for value in values)
+    return [each.astype(np.float32) if each.dtype.name == "bfloat16" else each for each in arrays]  # as on torch
 
 
 def _assign(variables: Iterable[Any], arrays: Iterable[Any]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import Any, Final
 
 from torch import nn
@@ -25,6 +26,20 @@ def is_causal_lm(module: nn.Module) -> bool:
     """Return whether the scores at a position are those of the next token of the input."""
     model = next(_generators(module), None)
     return model is not None and not getattr(model.config, "is_encoder_decoder", False)
+
+
+def shifts_labels(module: nn.Module) -> bool:
+    """Return whether a causal model's own loss shifts the labels; that of the decoder of BART and its kin does not."""
+    return not any(hasattr(model.config, "decoder_layers") for model in islice(_generators(module), 1))
+
+
+def find_ignored_label(module: nn.Module) -> int:
+    """Return the label that a module's own loss is declared to ignore."""
+    losses = (part for part in module.modules() if isinstance(part, nn.CrossEntropyLoss | nn.NLLLoss))
+    segmenting = (model for model in _models(module) if _has_head(model, "ForSemanticSegmentation"))
+    found = {getattr(model.config, "semantic_loss_ignore_index", -100) for model in segmenting}
+    found |= {loss.ignore_index for loss in losses}
+    return found.pop() if len(found) == 1 else -100
 
 
 def is_seq2seq(module: nn.Module) -> bool:
@@ -53,7 +68,7 @@ def uses_labels_only_for_loss(module: nn.Module) -> bool:
 def needs_small_batches(module: nn.Module) -> bool:
     """Return whether the module reads speech, or gives a score for each position and each word of a vocabulary."""
     for model in _models(module):
-        if model.can_generate() or _has_ctc_head(model):
+        if model.can_generate() or _has_head(model, "ForCTC"):
             return True
         with suppress(AttributeError, NotImplementedError):  # most have no such layer
             if model.get_output_embeddings().out_features > _SMALL_VOCABULARY:
@@ -63,12 +78,12 @@ def needs_small_batches(module: nn.Module) -> bool:
 
 def find_ctc_reduction(module: nn.Module) -> str | None:
     """Return how a model of speech or handwriting reduces the CTC losses of its samples; None for other modules."""
-    if model := next(filter(_has_ctc_head, _models(module)), None):
+    if (model := next((each for each in _models(module) if _has_head(each, "ForCTC")), None)) is not None:
         is_summed = getattr(model.config, "ctc_loss_reduction", None) == "sum"
         return "sum" if is_summed and has_transformers_forward(module) else "mean"
     # Other modules often divide a sum by the batch size themselves.
     return "mean" if any(isinstance(part, nn.CTCLoss) for part in module.modules()) else None
 
 
-def _has_ctc_head(model: nn.Module) -> bool:
-    return any(kind.__name__.endswith("ForCTC") for kind in type(model).__mro__)
+def _has_head(model: nn.Module, name: str) -> bool:
+    return any(kind.__name__.endswith(name) for kind in type(model).__mro__)

@@ -16,7 +16,13 @@ from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.core.notices import warn_once
 from rolecall.learn.data.access import reveal
 from rolecall.learn.pytorch.internals import tree_leaves, tree_map_only
-from rolecall.learn.pytorch.language import find_ctc_reduction, is_causal_lm, is_transformers_model
+from rolecall.learn.pytorch.language import (
+    find_ctc_reduction,
+    find_ignored_label,
+    is_causal_lm,
+    is_transformers_model,
+    shifts_labels,
+)
 from rolecall.learn.pytorch.reading import HALF_PRECISION, cast_floats, dtype_of
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
@@ -89,8 +95,6 @@ class Criterion:
         """
         if not self.is_causal or not isinstance(targets, torch.Tensor) or targets.ndim != 2:
             return self
-        if isinstance(self, OwnLoss) and isinstance(inputs, dict) and "labels" in inputs:
-            return NextToken(self)
         tokens = inputs.get("input_ids") if isinstance(inputs, dict) else inputs
         tokens = tokens[0] if isinstance(tokens, tuple) else tokens
         if not isinstance(tokens, torch.Tensor) or tokens.shape != targets.shape:
@@ -303,9 +307,10 @@ class OwnLoss(Criterion):
     computes its loss, it is not known which position's scores belong to a label.
     """
 
-    def __init__(self, *, has_token_scores: bool = False) -> None:
+    def __init__(self, *, has_token_scores: bool = False, shifts: bool = True, ignored: int = -100) -> None:
+        """`shifts` and `ignored` say what the module's loss does with the labels."""
         super().__init__("cross_entropy", F.cross_entropy)
-        self._has_token_scores = has_token_scores
+        self._has_token_scores, self.shifts, self._ignored = has_token_scores, shifts, ignored
         self._classes = _AssumedClasses(self.name, self.function)
         self.ignored_label = self._classes.ignored_label
 
@@ -313,8 +318,18 @@ class OwnLoss(Criterion):
         own = _part(outputs, "loss")
         return self._classes(outputs, targets) if own is None else self._single(own)
 
+    def for_batch(self, inputs: Any, targets: Any) -> Criterion:
+        is_shifted = self.is_causal and self.shifts and isinstance(inputs, dict) and "labels" in inputs
+        return (
+            NextToken(self) if is_shifted and getattr(targets, "ndim", 0) == 2 else super().for_batch(inputs, targets)
+        )
+
     def counted(self, outputs: Any, targets: Any, samples: int) -> float:
-        return self._classes.counted(outputs, targets, samples) if isinstance(targets, torch.Tensor) else samples
+        if not isinstance(targets, torch.Tensor):
+            return samples
+        if self._ignored != -100 and _part(outputs, "loss") is not None:
+            return int((targets != self._ignored).sum())
+        return self._classes.counted(outputs, targets, samples)
 
     def hits(self, outputs: Any, targets: Any) -> torch.Tensor:
         if _part(outputs, "loss") is None:
@@ -351,7 +366,7 @@ class TranscriptLoss(OwnLoss):
 class NextToken(Criterion):
     """A loss for a causal language model whose labels are its input: the scores at a position predict the next label.
 
-    The module's own loss, and functions that the user has written, shift by themselves and get both as they are.
+    Functions that the user has written, and the own loss of most modules, shift by themselves and get both as they are.
     """
 
     def __init__(self, loss: Criterion) -> None:
@@ -359,7 +374,7 @@ class NextToken(Criterion):
         self._loss = loss
 
     def __call__(self, outputs: Any, targets: Any) -> torch.Tensor:
-        is_own = isinstance(self._loss, OwnLoss) and _part(outputs, "loss") is not None
+        is_own = isinstance(self._loss, OwnLoss) and self._loss.shifts and _part(outputs, "loss") is not None
         if is_own or not isinstance(self._loss, Classes | OwnLoss):
             return self._loss(outputs, targets)
         return self._loss(*_shifted(outputs, targets))
@@ -473,7 +488,10 @@ def criterion_for(module: nn.Module, choice: str | Loss | None) -> Criterion:
             break
     if choice is None and (reduction := find_ctc_reduction(module)) is not None:
         return TranscriptLoss(is_sum=reduction == "sum")
-    loss = OwnLoss(has_token_scores=is_transformers_model(module)) if choice is None else criterion(choice)
+    loss = criterion(choice)
+    if choice is None:
+        by_token, ignored = is_transformers_model(module), find_ignored_label(module)
+        loss = OwnLoss(has_token_scores=by_token, shifts=shifts_labels(module), ignored=ignored)
     loss.is_causal, loss.dtype = is_causal_lm(module), dtype_of(module)
     return loss
 
