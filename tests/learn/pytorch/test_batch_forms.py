@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import namedtuple
+from functools import partial
 
 import numpy as np
 import pytest
@@ -68,7 +69,7 @@ def test_a_users_loss_gets_masks_and_complex_targets_as_they_are(target, loss):
 USERS_LOSSES = [
     lambda outputs, y: F.cross_entropy(outputs, y),
     lambda outputs, y: -(outputs * F.one_hot(y, 2)).sum(1).mean(),
-    lambda outputs, y: -(outputs * torch.eye(2)[y]).sum(1).mean(),
+    lambda outputs, y: -(outputs * torch.eye(2, device=y.device)[y]).sum(1).mean(),
     lambda outputs, y: -outputs.gather(1, y[:, None]).mean(),
     lambda outputs, y: -outputs[torch.arange(len(y)), y].mean(),
 ]
@@ -136,6 +137,13 @@ def test_labels_that_are_no_class_do_not_count_in_the_accuracy_of_a_users_loss()
     y[:, 0] = 255
     model = TorchModel(net, loss=lambda outputs, y: F.cross_entropy(outputs, y, ignore_index=255))
     expected = (net(x).argmax(1) == y)[:, 1:].double().mean().item()
+    assert model.evaluate(model.parameters(), TensorDataset(x, y)).accuracy == pytest.approx(expected)
+
+
+def test_the_ignore_index_of_a_users_loss_does_not_count_in_the_accuracy():
+    net, x, y = nn.Linear(2, 3), torch.randn(30, 2), torch.arange(30) % 3
+    model = TorchModel(net, loss=partial(lambda *given, **options: F.cross_entropy(*given, **options), ignore_index=0))
+    expected = (net(x).argmax(1) == y)[y != 0].double().mean().item()
     assert model.evaluate(model.parameters(), TensorDataset(x, y)).accuracy == pytest.approx(expected)
 
 

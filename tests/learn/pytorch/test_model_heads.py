@@ -123,6 +123,26 @@ def test_a_decoder_that_does_not_shift_its_labels_learns_the_next_token(is_shift
     assert found.loss == pytest.approx(expected) == model.fit(model.parameters(), DataLoader(rows, 4)).loss
 
 
+class Shifting(nn.Module):
+    def __init__(self):
+        import transformers
+
+        super().__init__()
+        sizes = {"vocab_size": 4, "d_model": 8, "decoder_layers": 1, "decoder_attention_heads": 1, "decoder_ffn_dim": 8}
+        self.inner, self.unused = transformers.BartForCausalLM(transformers.BartConfig(**sizes)), nn.CTCLoss()
+
+    def forward(self, input_ids, labels):
+        logits = self.inner(input_ids).logits
+        return {"loss": F.cross_entropy(logits[:, :-1].mT, labels[:, 1:]) + 10, "logits": logits}
+
+
+def test_a_wrapper_keeps_its_own_loss_and_its_accuracy():
+    net, tokens = Shifting().eval(), torch.randint(4, (4, 9))
+    found, own = score(TorchModel(net), [{"input_ids": row, "labels": row} for row in tokens]), net(tokens, tokens)
+    assert found.loss == pytest.approx(own["loss"].item())
+    assert found.accuracy == pytest.approx((own["logits"].argmax(2)[:, :-1] == tokens[:, 1:]).double().mean().item())
+
+
 def segformer():
     import transformers
 
@@ -131,18 +151,8 @@ def segformer():
     return transformers.SegformerForSemanticSegmentation(transformers.SegformerConfig(initializer_range=1.0, **sizes))
 
 
-class Segmenter(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.layer, self.criterion = nn.Conv2d(3, 2, 1), nn.CrossEntropyLoss(ignore_index=255)
-
-    def forward(self, pixel_values, labels):
-        return {"loss": self.criterion(self.layer(pixel_values), labels)}
-
-
-@pytest.mark.parametrize("make", [segformer, Segmenter])
-def test_a_label_that_the_modules_loss_ignores_does_not_count(make):
-    net, x, y = make().eval(), torch.randn(4, 3, 16, 16), torch.zeros(4, 16, 16, dtype=torch.long)
+def test_a_label_that_a_segmentation_model_ignores_does_not_count():
+    net, x, y = segformer().eval(), torch.randn(4, 3, 16, 16), torch.zeros(4, 16, 16, dtype=torch.long)
     y[2:], y[2:, 2:] = 1, 255
     rows = [{"pixel_values": image, "labels": mask} for image, mask in zip(x, y, strict=True)]
     expected = net(pixel_values=x, labels=y)["loss"].item()
@@ -232,7 +242,7 @@ class Mixed(nn.Module):
 @pytest.mark.parametrize(("net", "dtype"), [(Mixed, torch.float32), (lambda: Mixed().body, torch.bfloat16)])
 def test_a_users_loss_gets_targets_as_precise_as_the_outputs(net, dtype):
     seen = []
-    model = TorchModel(net, loss=lambda outputs, y: seen.append(y) or outputs.mean())
+    model = TorchModel(net, loss=lambda outputs, y: seen.append(y.cpu()) or outputs.mean())
     model.fit(model.parameters(), TensorDataset(torch.randn(4, 2), YEARS))
     assert seen[0].dtype == dtype and seen[0].sort().values.equal(YEARS.to(dtype))
 

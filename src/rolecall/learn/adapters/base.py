@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
@@ -17,7 +18,7 @@ from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import ArrayDataset, BatchOrder, Dataset, as_float, count_epoch
-from rolecall.learn.data.items import ItemDataset, dataset_of, loader_batch_size
+from rolecall.learn.data.items import ItemDataset, dataset_of, read_in_order
 from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, Update
 
 FIXED_LR: Final = 1.0
@@ -206,7 +207,8 @@ def read_arrays(data: Dataset, indices: Array | None = None) -> tuple[Array, Arr
     if isinstance(x, Mapping | tuple):
         cure = "Concatenate them. Items of (sample, label, weight) are not supported"
         raise CallerError(f"A sample has several inputs, but this model takes one array. {cure}.")
-    if isinstance(y, Mapping | tuple | list):
+    is_collated = getattr(data, "collate", None) is not None  # the user's function may list the labels
+    if isinstance(y, Mapping) or (isinstance(y, tuple | list) and (len(y) != len(x) or not is_collated)):
         raise CallerError("A sample has several targets, but this model takes one array. Stack them as columns.")
     x = as_float(np.asarray(x)) if has_named_images(data) else np.asarray(x)
     if x.dtype == np.uint8:
@@ -215,11 +217,10 @@ def read_arrays(data: Dataset, indices: Array | None = None) -> tuple[Array, Arr
     return x, np.asarray(y)
 
 
-def list_test_batches(data: Dataset) -> list[Array]:
-    """Return the indices of each batch of a test; those of a `DataLoader` may be all that fit together."""
+def read_test_batches(data: Dataset, size: int) -> Iterator[tuple[Array, Array]]:
+    """Yield all samples and labels, at most `size` at a time."""
     require_samples(data)
-    size = min(TEST_BATCH_SIZE, loader_batch_size(data) or TEST_BATCH_SIZE)
-    return np.split(np.arange(len(data)), range(size, len(data), size))
+    return read_in_order(data, partial(read_arrays, data), size)
 
 
 def pack_optimizer(arrays: Iterable[Any]) -> Tensors:

@@ -18,13 +18,13 @@ from rolecall.core.tensor_buffers import Array, Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.adapters.base import (
     FIXED_LR,
+    TEST_BATCH_SIZE,
     GradientAdapter,
     SeededBatch,
     choose_state,
-    list_test_batches,
     make_score,
     pack_optimizer,
-    read_arrays,
+    read_test_batches,
 )
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.data.items import dataset_of
@@ -97,10 +97,10 @@ class JaxModel(GradientAdapter):
 
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss and its metrics, averaged over the samples."""
-        data, tree, sums = dataset_of(data), self.export(params), dict[str, Any]()
-        for indices in list_test_batches(data):
-            x, y = read_arrays(data, indices)
-            loss, metrics, _ = _jit(_call_loss, 2)(self._loss, False, tree, SeededBatch(x, y, int(indices[0])))
+        data, tree, sums, start = dataset_of(data), self.export(params), dict[str, Any](), 0
+        for x, y in read_test_batches(data, TEST_BATCH_SIZE):
+            loss, metrics, _ = _jit(_call_loss, 2)(self._loss, False, tree, SeededBatch(x, y, start))
+            start += len(y)
             for name, value in {**metrics, "loss": loss}.items():
                 sums[name] = sums.get(name, 0) + np.asarray(value, np.float64) * len(y)
         return make_score({name: total / len(data) for name, total in sums.items()}, len(data))

@@ -24,13 +24,12 @@ from rolecall.learn.adapters.base import (
     GradientAdapter,
     SeededBatch,
     choose_state,
-    list_test_batches,
     make_score,
     pack_optimizer,
-    read_arrays,
+    read_test_batches,
 )
 from rolecall.learn.data.dataset import Dataset, to_numpy
-from rolecall.learn.data.items import dataset_of, loader_batch_size
+from rolecall.learn.data.items import dataset_of
 from rolecall.learn.model import Gradient, Score, Trained
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
@@ -133,11 +132,11 @@ class KerasModel(GradientAdapter):
 
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss and the metrics that the model was compiled with."""
-        if loader_batch_size(data := dataset_of(data)):
-            batches = [read_arrays(data, indices) for indices in list_test_batches(data)]
-            given: dict[str, Any] = {"x": (batch for batch in batches), "steps": len(batches)}
-        else:
-            given = dict(zip("xy", read_arrays(data), strict=True), batch_size=TEST_BATCH_SIZE)
+        data = dataset_of(data)
+        batches = [*read_test_batches(data, len(data))]
+        given: dict[str, Any] = {"x": batches[0][0], "y": batches[0][1], "batch_size": TEST_BATCH_SIZE}
+        if len(batches) > 1:  # the samples differ in size
+            given = {"x": (batch for batch in batches), "steps": len(batches)}
         with self._holding(params) as model, self._seeded(0):
             found = model.evaluate(**given, verbose=0, return_dict=True)
         found = dict(zip(found, _read(found.values()), strict=True))

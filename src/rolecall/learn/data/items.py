@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -43,6 +43,7 @@ class Table(Protocol):
     def __len__(self) -> int: ...
 
 
+T = TypeVar("T")
 LABELS: Final = ("labels", "label", "label_ids")
 """Names that the column of the labels may have, where items have names for their parts."""
 
@@ -262,11 +263,9 @@ class ItemDataset:
 
     def _read(self, part: Literal["samples", "labels"]) -> Array:
         """Read all items for their samples or labels."""
-        size = 1 if loader_batch_size(self) == 1 and part == "labels" else _AT_ONCE  # the samples may differ in size
-        parts = np.split(np.arange(len(self)), range(size, len(self), size))
         with PrivateRandom(0).drawing(once=True):  # transforms leave the draws of others alone
-            read = self.reader()
-            found = [read(at)[0 if part == "samples" else 1] for at in parts]
+            batches = read_in_order(self, self.reader(), _AT_ONCE)
+            found = [batch[0 if part == "samples" else 1] for batch in batches]
         if not all(hasattr(values, "numpy") for values in found):
             problem = f"dataset {self.name!r}: its {part} are not one array"
             other = ", or name a partition's column: 'dirichlet(0.5, label=topic)'" if part == "labels" else ""
@@ -409,6 +408,18 @@ def _returns_stored_labels(items: Any) -> bool:
 def loader_batch_size(data: Dataset) -> int | None:
     """Return the batch size of the `DataLoader` that data came in, if they did."""
     return data.loading.get("batch_size") if isinstance(data, ItemDataset) else None
+
+
+def read_in_order(data: Dataset, read: Callable[[Indices], T], size: int) -> Iterator[T]:
+    """Yield all samples, `size` at a time, or in the batches of their `DataLoader` if so many cannot be collated."""
+    for indices in np.split(np.arange(len(data)), range(size, len(data), size)):
+        try:
+            batches = [read(indices)]
+        except (CallerError, RuntimeError, ValueError):
+            if (own := loader_batch_size(data) or size) >= len(indices):
+                raise
+            batches = [*map(read, np.split(indices, range(own, len(indices), own)))]
+        yield from batches
 
 
 def dataset_of(given: object) -> Dataset:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
 from typing import Any, Final
 
 from torch import nn
@@ -30,16 +29,14 @@ def is_causal_lm(module: nn.Module) -> bool:
 
 def shifts_labels(module: nn.Module) -> bool:
     """Return whether a causal model's own loss shifts the labels; that of the decoder of BART and its kin does not."""
-    return not any(hasattr(model.config, "decoder_layers") for model in islice(_generators(module), 1))
+    model = next(_generators(module), None)
+    return model is None or not (hasattr(model.config, "decoder_layers") and has_transformers_forward(module))
 
 
 def find_ignored_label(module: nn.Module) -> int:
-    """Return the label that a module's own loss is declared to ignore."""
-    losses = (part for part in module.modules() if isinstance(part, nn.CrossEntropyLoss | nn.NLLLoss))
+    """Return the label that a module's own loss ignores, which a model for segmentation declares."""
     segmenting = (model for model in _models(module) if _has_head(model, "ForSemanticSegmentation"))
-    found = {getattr(model.config, "semantic_loss_ignore_index", -100) for model in segmenting}
-    found |= {loss.ignore_index for loss in losses}
-    return found.pop() if len(found) == 1 else -100
+    return next((getattr(model.config, "semantic_loss_ignore_index", -100) for model in segmenting), -100)
 
 
 def is_seq2seq(module: nn.Module) -> bool:
@@ -71,7 +68,7 @@ def needs_small_batches(module: nn.Module) -> bool:
         if model.can_generate() or _has_head(model, "ForCTC"):
             return True
         with suppress(AttributeError, NotImplementedError):  # most have no such layer
-            if model.get_output_embeddings().out_features > _SMALL_VOCABULARY:
+            if model.get_output_embeddings().out_features > _SMALL_VOCABULARY and has_transformers_forward(module):
                 return True
     return False
 
@@ -81,8 +78,8 @@ def find_ctc_reduction(module: nn.Module) -> str | None:
     if (model := next((each for each in _models(module) if _has_head(each, "ForCTC")), None)) is not None:
         is_summed = getattr(model.config, "ctc_loss_reduction", None) == "sum"
         return "sum" if is_summed and has_transformers_forward(module) else "mean"
-    # Other modules often divide a sum by the batch size themselves.
-    return "mean" if any(isinstance(part, nn.CTCLoss) for part in module.modules()) else None
+    has_loss = any(isinstance(part, nn.CTCLoss) for part in module.modules()) and not any(_generators(module))
+    return "mean" if has_loss else None  # such modules often divide a sum by the batch size themselves
 
 
 def _has_head(model: nn.Module, name: str) -> bool:

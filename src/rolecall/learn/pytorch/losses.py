@@ -157,7 +157,7 @@ class Criterion:
             return _NOTHING
         outputs, targets = classes.fitted(outputs, targets)
         is_class = (targets >= 0) & (targets < outputs.shape[1])  # the function may ignore a label such as 255
-        return (outputs.argmax(1) == targets)[is_class]
+        return (outputs.argmax(1) == targets)[is_class & (targets != classes.ignored_label)]
 
     def _compared(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         classes = self._as_classes(outputs, targets)
