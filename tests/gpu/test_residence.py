@@ -193,3 +193,9 @@ def test_a_resident_value_that_is_not_finite_is_found(name):
 def test_resident_tensors_can_be_pickled_by_their_user():
     found = capture({name: value.to("emu") for name, value in make_values(1).items()}, PARTS)
     assert pickle.loads(pickle.dumps(found)).digest() == rc.Tensors(make_values(1)).digest()
+
+
+def test_a_mean_in_float32_keeps_a_mask_of_the_smallest_float32():
+    mask = torch.tensor([0.0, torch.finfo(torch.float32).min])
+    models = [capture({"mask": mask.to(emulated_gpu.DEVICE)}, {"mask": "statistics"}) for _ in range(3)]
+    assert rc.Tensors.mean(models, dtype="float32")["mask"].tolist() == mask.tolist()

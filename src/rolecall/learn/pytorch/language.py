@@ -75,11 +75,12 @@ def needs_small_batches(module: nn.Module) -> bool:
 
 def find_ctc_reduction(module: nn.Module) -> str | None:
     """Return how a model of speech or handwriting reduces the CTC losses of its samples; None for other modules."""
-    if (model := next((each for each in _models(module) if _has_head(each, "ForCTC")), None)) is not None:
-        is_summed = getattr(model.config, "ctc_loss_reduction", None) == "sum"
-        return "sum" if is_summed and has_transformers_forward(module) else "mean"
-    has_loss = any(isinstance(part, nn.CTCLoss) for part in module.modules()) and not any(_generators(module))
-    return "mean" if has_loss else None  # such modules often divide a sum by the batch size themselves
+    model = next((each for each in _models(module) if _has_head(each, "ForCTC")), None)
+    if model is not None and has_transformers_forward(module):
+        return "sum" if getattr(model.config, "ctc_loss_reduction", None) == "sum" else "mean"
+    has_loss = model is not None or any(isinstance(part, nn.CTCLoss) for part in module.modules())
+    # Other modules often divide a sum by the batch size themselves, and one that generates text counts its tokens.
+    return "mean" if has_loss and all(each is model for each in _generators(module)) else None
 
 
 def _has_head(model: nn.Module, name: str) -> bool:

@@ -319,10 +319,10 @@ class OwnLoss(Criterion):
         return self._classes(outputs, targets) if own is None else self._single(own)
 
     def for_batch(self, inputs: Any, targets: Any) -> Criterion:
-        is_shifted = self.is_causal and self.shifts and isinstance(inputs, dict) and "labels" in inputs
-        return (
-            NextToken(self) if is_shifted and getattr(targets, "ndim", 0) == 2 else super().for_batch(inputs, targets)
-        )
+        is_given = self.is_causal and isinstance(inputs, dict) and "labels" in inputs
+        if is_given and self.shifts and getattr(targets, "ndim", 0) == 2:
+            return NextToken(self)
+        return super().for_batch(inputs, targets)
 
     def counted(self, outputs: Any, targets: Any, samples: int) -> float:
         if not isinstance(targets, torch.Tensor):
