@@ -188,12 +188,14 @@ class Classes(Criterion):
     """
 
     needs_only_scores = True
+    # What batches have shown. As attributes of a new loss, containers would keep equal models from being shared.
+    _first_layout: str | None = None
+    _are_shares_second: bool | None = None
 
     def __init__(self, name: str, function: Loss) -> None:
         super().__init__(name, function)
         ignored = _option(function, "ignore_index")
         self.ignored_label = self._ignored = -100 if ignored is None else int(ignored)
-        self._layouts, self._share_layouts = set[str](), list[bool]()  # the copies for other devices share both
 
     def fitted(self, outputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         if targets.ndim == 1 and outputs.ndim == 2 and outputs.shape[1] > 1 and not targets.is_floating_point():
@@ -219,15 +221,15 @@ class Classes(Criterion):
 
     def _has_shares_second(self, shares: torch.Tensor) -> bool:
         """Return whether soft labels are (sample, class, position); it is remembered, as `vmap` cannot read values."""
-        if not self._share_layouts:
+        if self._are_shares_second is None:
             is_last, is_second = _adds_up(shares, -1), _adds_up(shares, 1)
             if not (is_last and is_second):
-                self._share_layouts.append(is_second)
-        return bool(self._share_layouts) and self._share_layouts[0]
+                self._are_shares_second = is_second
+        return bool(self._are_shares_second)
 
     def _warn_of_two_layouts(self, layout: str) -> None:
-        self._layouts.add(layout)
-        if len(self._layouts) > 1:
+        self._first_layout = self._first_layout or layout
+        if layout != self._first_layout:
             warn_once(
                 f"loss {self.name!r}: the outputs are (sample, class, position), but a batch with as many positions as "
                 "classes is read the other way, which gives a wrong loss. Return them as (sample, position, class)."
