@@ -15,6 +15,7 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, ItemDataset
 from rolecall.learn.adapters.base import has_named_images
+from rolecall.learn.data.items import loader_batch_size
 from rolecall.wire import size_bytes
 
 
@@ -71,7 +72,7 @@ def measure_sample_bytes(data: Dataset) -> float:
         return (data.x.nbytes + data.y.nbytes) / len(data)
     with PrivateRandom(0).drawing(once=True):  # transforms use random numbers
         rows = data.fetcher()(np.arange(len(data)))
-        batches = [[row] for row in rows] if data.loading.get("batch_size") == 1 else [rows]  # they may differ in size
+        batches = [[row] for row in rows] if loader_batch_size(data) == 1 else [rows]  # they may differ in size
         return sum(size_bytes(data.batch(batch)) for batch in batches) / len(data)
 
 

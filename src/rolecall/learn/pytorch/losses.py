@@ -488,10 +488,11 @@ def criterion_for(module: nn.Module, choice: str | Loss | None) -> Criterion:
             )
             warn_once(f"loss {type(choice).__name__}: its parameter {name!r} is neither trained nor sent. {cure}.")
             break
-    if choice is None and (reduction := find_ctc_reduction(module)) is not None:
+    if choice is not None:
+        loss = criterion(choice)
+    elif (reduction := find_ctc_reduction(module)) is not None:
         return TranscriptLoss(is_sum=reduction == "sum")
-    loss = criterion(choice)
-    if choice is None:
+    else:
         by_token, ignored = is_transformers_model(module), find_ignored_label(module)
         loss = OwnLoss(has_token_scores=by_token, shifts=shifts_labels(module), ignored=ignored)
     loss.is_causal, loss.dtype = is_causal_lm(module), dtype_of(module)

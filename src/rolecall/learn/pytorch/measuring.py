@@ -98,10 +98,11 @@ class Measurement:
         compared = _on_cpu(loss.compared(outputs, targets))
         if any(getattr(leaf, "dtype", None) == torch.float32 for leaf in tree_leaves(compared[1])):
             compared = tree_map_only(torch.Tensor, _widened, compared)  # so that outputs and targets go together
+        may_have_sequences = loss is not self._loss or getattr(compared[0], "ndim", 0) > 2
         for name, metric in self._objects.items():
             is_known = type(metric).__module__.startswith("torchmetrics.")
             found, wanted = compared
-            if (task := get_task(metric)) == "Multiclass":
+            if (task := get_task(metric)) == "Multiclass" and may_have_sequences:
                 found, wanted = _on_cpu(loss.compared_by_label(outputs, targets))
             elif loss is not self._loss and is_known:
                 found, wanted = _on_cpu(loss.shift_for_metrics(outputs, targets))
