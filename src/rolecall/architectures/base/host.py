@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Generator, Iterable
 from contextlib import AbstractContextManager, contextmanager
 from math import inf
@@ -43,6 +44,11 @@ def warn_once(role: rc.Role, key: object, text: str, *args: object) -> None:
     if (text, key) not in (seen := vars(role).setdefault("_warned_once", set())):
         seen.add((text, key))
         role.logger.warning(text, *args)
+
+
+def collapse_warning(role: rc.Role, text: str) -> int:
+    """Return the level of a warning that many roles of a process may log: `INFO` once it has been shown a few times."""
+    return logging.WARNING if _get_host(role).node.cache.collapse("warning", text)[0] == "warning" else logging.INFO
 
 
 def warn_of_lost_state(role: rc.Role, has_state: object) -> None:

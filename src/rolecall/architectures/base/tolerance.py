@@ -11,7 +11,14 @@ from typing import Any, Final, TypeVar, cast
 import rolecall as rc
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
-from rolecall.architectures.base.host import awaiting_return, explain_silence, merging, record_wait, warn_once
+from rolecall.architectures.base.host import (
+    awaiting_return,
+    collapse_warning,
+    explain_silence,
+    merging,
+    record_wait,
+    warn_once,
+)
 from rolecall.architectures.base.transforming import has_transforms, mark_applied, require_transformed, transform_result
 from rolecall.core.channels import Unbound
 from rolecall.core.deprecation import load_adapter
@@ -300,6 +307,8 @@ class Tolerant(rc.Role):
                 trace = f" ({explain_silence(self, who)})"
             level = logging.WARNING if new and len(self._warned) < WARNINGS else logging.INFO
             text = summary_of(error)
+            if level == logging.WARNING and isinstance(error, rc.errors.RoleLost):  # all its neighbours notice that
+                level = collapse_warning(self, text)
             if level == logging.WARNING and isinstance(error, rc.errors.CallerError):
                 self._first_with = {text: who, **self._first_with}
                 text = text if self._first_with[text] == who else f"the same {kind} as {self._first_with[text]}"

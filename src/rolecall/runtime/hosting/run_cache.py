@@ -152,13 +152,13 @@ class RunCache:
         return self._objects.get(id(table), (None, None))[1]
 
     def collapse(self, level: str, text: str) -> tuple[str, str]:
-        """Return the level and text with which to log a line: a warning that keeps repeating becomes `info`."""
-        kind = re.sub(r"[0-9]+", "", text[:200]) if level == "warning" else None
+        """Return the level and text with which to log a line: a warning or error that repeats becomes `info`."""
+        kind = re.sub(r"[0-9]+", "", text[:200]) if level in ("warning", "error") else None
         if kind is None or (kind not in self._warnings and len(self._warnings) >= _KINDS_OF_WARNINGS):
             return level, text
         self._warnings[kind] += 1
         if self._warnings[kind] == REPEATS:
-            return level, f"{text} (further warnings like this one are logged at level info)"
+            return level, f"{text} (further {level}s like this one are logged at level info)"
         return level if self._warnings[kind] < REPEATS else "info", text
 
     def clear(self) -> None:
