@@ -8,7 +8,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.learn.pytorch.internals import tree_leaves, tree_map_only
 from rolecall.learn.pytorch.language import is_seq2seq
 from rolecall.learn.pytorch.losses import scores
@@ -38,10 +40,13 @@ class HeadWatch:
         self._inputs: dict[str, Any] = {}
         self._producers: dict[object, str] = {}
         self._is_time_major: bool | None = None
+        self._repeated: set[str] = set()
         self._hooks = {name: self._watch(name, layer) for name, layer in layers.items()}
+        self._reset_hook = module.register_forward_pre_hook(lambda *_: self._inputs.clear())
 
     def _watch(self, name: str, layer: nn.Module) -> torch.utils.hooks.RemovableHandle:
         def record(_: nn.Module, args: Any, kwargs: Any, outputs: Any) -> None:
+            (self._repeated.add if name in self._inputs else self._repeated.discard)(name)
             self._inputs[name] = next(iter((*args, *kwargs.values())), None)
             if self._head is None:
                 self._producers |= dict.fromkeys(_list_nodes(outputs), name)
@@ -78,7 +83,13 @@ class HeadWatch:
         """Return the input of the head in the forward pass that has given `outputs`."""
         features = self._inputs.get(self.find(outputs, "Give head= the layer whose input is the representation"))
         if not isinstance(features, torch.Tensor):
-            raise ConfigError("head", "`forward` does not call that layer", hint="Give the name of the output layer")
+            hint = (
+                "Name the output layer. If that varies, pass its input through an nn.Identity, and give that as head="
+            )
+            raise ConfigError("head", f"`forward` does not call {self._head!r} for each batch", hint=hint)
+        if self._head in self._repeated:
+            cure = "Pass the whole representation through an nn.Identity, and give that as head="
+            warn_once(f"MOON: `forward` calls {self._head!r} several times, and only its last input counts. {cure}.")
         return features
 
     def compute_input(self, other: nn.Module, inputs: Inputs) -> torch.Tensor:
@@ -105,16 +116,29 @@ class HeadWatch:
         try:
             return watch.read_input(run(other, inputs))
         finally:
-            for hook in watch._hooks.values():
+            for hook in (*watch._hooks.values(), watch._reset_hook):
                 hook.remove()
 
-    def flatten(self, features: torch.Tensor, inputs: Inputs) -> torch.Tensor:
-        """Return a row for each sample, with zeros outside the `attention_mask`. Call `compute_input` first."""
+    def flatten(self, features: torch.Tensor, inputs: Inputs, targets: Any) -> torch.Tensor:
+        """Return a row for each sample, with zeros for padding. Call `compute_input` first."""
         features = features.transpose(0, 1) if self._is_time_major else features
-        mask = inputs.get("attention_mask") if isinstance(inputs, Mapping) and not is_seq2seq(self._module) else None
-        if isinstance(mask, torch.Tensor) and mask.shape == features.shape[:-1]:
+        mask = self._find_mask(inputs, targets)
+        if mask is not None and mask.shape == features.shape[:-1]:
             features = features.masked_fill(mask[..., None] == 0, 0)
+        elif mask is not None and len(mask) < len(features) == mask.numel() and not mask.all():
+            cure = "Give the head a tensor of the shape (sample, position, feature)"
+            warn_once(f"MOON: the head gets a row for each token, so padding counts as samples. {cure}.")
         return features.flatten(1)
+
+    def _find_mask(self, inputs: Inputs, targets: Any) -> torch.Tensor | None:
+        """Return which positions count: those of the `attention_mask`, or else those that have a label."""
+        if isinstance(inputs, tuple):
+            inputs = dict(zip(signature_of(self._module.forward).parameters, inputs, strict=False))
+        mask = inputs.get("attention_mask") if isinstance(inputs, Mapping) and not is_seq2seq(self._module) else None
+        if isinstance(mask, torch.Tensor):
+            return mask
+        has_labels = isinstance(targets, torch.Tensor) and targets.ndim == 2 and targets.dtype == torch.int64
+        return targets != -100 if has_labels else None
 
 
 def _list_nodes(outputs: Any) -> list[Any]:

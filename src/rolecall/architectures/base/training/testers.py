@@ -187,6 +187,8 @@ class ClientTester(PeriodicTests):
         has_loss = any(math.isfinite(score.loss) for score in tested.values())  # some models measure none
         scores, odd = dict[rc.RoleId, Score](), dict[rc.RoleId, CallerError]()
         for who, score in tested.items():
+            if has_loss and score.labels == 0:  # all are ignored, which is no failure
+                continue
             if has_loss and not math.isfinite(score.loss):
                 odd[who] = CallerError(f"its loss is {score.loss}")
             elif (problem := metrics_fault(score.metrics)) is not None:
