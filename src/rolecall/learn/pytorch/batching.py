@@ -256,7 +256,7 @@ class Batching:
                     self._found_head = watch.find(outputs, hint)
         if self._found_head != head:
             problem = f"its last trained layer is {head!r}, but {self._found_head!r} produces the outputs"
-            hint = f"Name the head: TorchModel(Net, local='{self._found_head}.*')"
+            hint = f"Name the trained layers that are personal, such as TorchModel(Net, local='{self._found_head}.*')"
             raise ConfigError(type(self._module).__name__, problem, hint=hint)
 
     def _try(self, data: Dataset, trial: Callable[[nn.Module, Inputs], T]) -> T:

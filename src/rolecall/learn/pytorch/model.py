@@ -200,7 +200,7 @@ class TorchModel:
             self._technique = self._technique._replace(repairs=self._batching.known_repairs)
         self._batching.parts = 1 if True in own else accumulate
         self._reset()
-        check_optimizer(self._optimizer, [*self._module.parameters()])
+        self._optimizer = check_optimizer(self._optimizer, [*self._module.parameters()])
         self.train_together: Callable[..., list[Trained | None]] | None = train_together if batched else None
         if batched:
             self.stackable.check(
@@ -318,7 +318,8 @@ class TorchModel:
         head = {name: part for name, part in shared.items() if layers and name.startswith(f"{layers[-1]}.")}
         if not head or head.keys() >= set(trained):
             problem = "it trains only one layer, so a personal head would leave nothing to share"
-            raise ConfigError(repr(self), problem, hint="Add a layer, or name the head: TorchModel(Net, local='bias')")
+            hint = "Train another layer, or name a part of this one, as in TorchModel(Net, local='*bias')"
+            raise ConfigError(repr(self), problem, hint=hint)
         for name, first in self._entries.ties.items():
             if name.startswith(f"{layers[-1]}.") and first in trained and first not in head:
                 hint = f"Untie them, or make both personal: TorchModel(Net, local='{layers[-1]}.*')"
@@ -555,7 +556,8 @@ class TorchModel:
             steering.finish()
             if self._train is not None and isinstance(steps, range) and steering.has_state:
                 problem = "a round is a few steps here, after which the optimizer that train= makes loses its state"
-                warn_once(f"TorchModel: {problem}. To keep Adam's moments or momentum, give optimizer= and no train=.")
+                cure = "To keep Adam's moments or momentum, give optimizer= and no train=; for a scheduler, use lr="
+                warn_once(f"TorchModel: {problem}. {cure}.")
             read = sum(map(len, batches)) if isinstance(steps, range) and not callable(batches) else len(data)
             lent.release_gradients()
             update = Update(lent.read(), read, found.pop("loss", None), found, steering.mean())
@@ -692,6 +694,13 @@ class TorchModel:
         from rolecall.learn.pytorch.optimizers import follows_rate
 
         return not self._has_own_optimizer and follows_rate(self._optimizer, [*self._module.parameters()])
+
+    @property
+    def _ignores_lr(self) -> bool:
+        """Whether the user's `optimizer` function sets all rates by itself."""
+        from rolecall.learn.pytorch.optimizers import ignores_rate
+
+        return ignores_rate(self._optimizer, [*self._module.parameters()])
 
     def apply_gradient_to_part(
         self, part: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None

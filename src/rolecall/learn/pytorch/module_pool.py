@@ -227,6 +227,15 @@ class WorkingCopy:
         """Return `module.parameters()`, as they are before the borrower runs it."""
         return self._parameters.copy() if self.is_reused or self._is_as_indexed() else [*self.module.parameters()]
 
+    def warn_of_new_parameters(self, before: Collection[nn.Parameter]) -> None:
+        """Warn if the module has more parameters than `before`, because `forward` has created a layer."""
+        if self._is_as_indexed() or len(now := dict(self.module.named_parameters())) <= len(before):
+            return
+        known = set(map(id, before))
+        name = next(name for name, value in now.items() if id(value) not in known)
+        problem = f"{name!r} was created during training, so it is neither trained nor sent"
+        warn_once(f"{type(self.module).__name__}: {problem}. Run the module once on a sample before you pass it.")
+
     def load(self, values: Tensors) -> None:
         """Write the entries that training may change."""
         if self._places is None:

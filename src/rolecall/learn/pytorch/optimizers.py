@@ -6,7 +6,7 @@ Plain SGD is our own: the first step of any of torch's imports its compiler, whi
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property, partial
@@ -25,6 +25,7 @@ from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.pytorch.combined_optimizer import CombinedOptimizer, make_combined
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.line_search import AddedLoss
 from rolecall.learn.pytorch.minimizing import Minimization
@@ -32,7 +33,8 @@ from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, is_opac
 from rolecall.learn.pytorch.residence import capture, copy_values
 
 Parameters: TypeAlias = Iterable[nn.Parameter]
-_MEMORY, _GROUP, _ADDED = "optimizer.", "group ", "added "
+_MEMORY, _GROUP, _ADDED, _WHOLE = "optimizer.", "group ", "added ", "whole"
+_USE_LR = "To schedule the rate, give the builder lr= a function of the round"
 
 
 class Steps(Protocol):
@@ -123,15 +125,33 @@ def optimizer_factory(
 _NAMED: dict[str, OptimizerFactory] = {"sgd": SGD, "adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
 
 
+def _probe_rates(make: OptimizerFactory, parameters: list[nn.Parameter]) -> list[tuple[Any, Any]]:
+    """Return for each group of parameters its rate, before any scheduler, and its rate for twice the `lr`."""
+    try:
+        made = (cast(Any, make(parameters.copy(), lr)) for lr in (0.25, 0.5))
+        low, high = ([group.get("initial_lr", group["lr"]) for group in each.param_groups] for each in made)
+    except Exception:  # it has no groups, or the step itself will report the error
+        return []
+    return [*zip(low, high, strict=True)]
+
+
 def follows_rate(make: OptimizerFactory, parameters: list[nn.Parameter]) -> bool:
     """Return whether the rate of each group of parameters doubles with the one given; True if there are no groups."""
-    try:
-        low, high = (
-            [group["lr"] for group in cast(Any, make(parameters.copy(), lr)).param_groups] for lr in (0.25, 0.5)
-        )
-    except Exception:  # it has no groups, or the step itself will report the error
-        return True
-    return all(one is not None and 2 * one == other for one, other in zip(low, high, strict=True))
+    return all(one is not None and 2 * one == other for one, other in _probe_rates(make, parameters))
+
+
+def ignores_rate(make: OptimizerFactory, parameters: list[nn.Parameter]) -> bool:
+    """Return whether a user's function makes groups of parameters, and none depends on the rate given."""
+    rates = [] if isinstance(getattr(make, "func", make), type) else _probe_rates(make, parameters)
+    return bool(rates) and all(one == other for one, other in rates)
+
+
+def _has_scheduler(optimizer: object) -> bool:
+    return any("initial_lr" in group for group in getattr(optimizer, "param_groups", ()))
+
+
+def _list_parts(optimizer: Any) -> Sequence[Any]:
+    return optimizer.parts if isinstance(optimizer, CombinedOptimizer) else (optimizer,)
 
 
 def require_plain_steps(optimizer: Optimizer) -> None:
@@ -142,21 +162,41 @@ def require_plain_steps(optimizer: Optimizer) -> None:
         raise ConfigError(f"optimizer {type(optimizer).__name__}", "its steps need a closure", hint=hint)
 
 
-def check_optimizer(make: OptimizerFactory, parameters: list[nn.Parameter]) -> None:
-    """Create an optimizer for `require_plain_steps`, and warn if it holds other parameters than it was given."""
-    require_plain_steps(optimizer := make(parameters.copy(), 0.1))
+def check_optimizer(make: OptimizerFactory, parameters: list[nn.Parameter]) -> OptimizerFactory:
+    """Create an optimizer to check it; return a factory that makes exactly one, also where `make` returns several."""
+    try:
+        optimizer: Any = make(parameters.copy(), 0.1)
+    except TypeError as error:
+        if error.__traceback__ and error.__traceback__.tb_next:  # from within the function, not from its signature
+            raise
+        hint = "It is called with the parameters and the learning rate. Give lr= to the builder"
+        raise ConfigError("optimizer", str(error), hint=hint) from error
+    are_several = isinstance(optimizer, list | tuple) and bool(optimizer)
+    for part in optimizer if are_several else [optimizer]:
+        if not hasattr(part, "step") or hasattr(part, "get_last_lr"):
+            problem = f"the function returned a {type(part).__name__}"
+            raise ConfigError("optimizer", problem, hint=f"Return an optimizer, or a list of them. {_USE_LR}")
+        require_plain_steps(part)
+    if are_several:
+        optimizer, make = CombinedOptimizer(optimizer), partial(make_combined, make)
+    if _has_scheduler(optimizer):
+        problem = "which restarts in each round, also with keep_optimizer=True or where a round is one step"
+        warn_once(f"TorchModel: optimizer= makes a scheduler, {problem}. {_USE_LR}.")
     held = (each for group in getattr(optimizer, "param_groups", ()) for each in group.get("params", ()))
     if foreign := {id(each) for each in held if isinstance(each, nn.Parameter)} - set(map(id, parameters)):
         warn_once(
             f"TorchModel: optimizer= has taken {len(foreign)} parameters that it was not given. Clients train copies, "
             "so those of your own module are not trained. Make the groups from its first argument."
         )
+    return make
 
 
 def restore_sparse_gradients(optimizer: object) -> None:
     """Give `SparseAdam`, which takes no others, sparse gradients again after clipping or steering made them dense."""
-    if isinstance(optimizer, torch.optim.SparseAdam):
-        for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+    for part in _list_parts(optimizer):
+        if not isinstance(part, torch.optim.SparseAdam):
+            continue
+        for parameter in (parameter for group in part.param_groups for parameter in group["params"]):
             if parameter.grad is not None and not parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_sparse(1)
 
@@ -172,7 +212,8 @@ class Stepper:
         self._optimizer = optimizer
         self._parameters = [*(module.parameters() if parameters is None else parameters)]
         self._module = None if type(module).zero_grad is nn.Module.zero_grad else module
-        self.is_custom = not type(optimizer).__module__.startswith(("torch.", "rolecall."))
+        origins = [type(part).__module__ for part in _list_parts(optimizer)]
+        self.is_custom = not all(origin.startswith(("torch.", "rolecall.")) for origin in origins)
         self.replaces_gradients = self.is_custom and is_opacus_optimizer(optimizer)
         warn_of_seeded_noise(optimizer)
 
@@ -216,7 +257,7 @@ class Steering:
         self._last: dict[torch.Tensor, tuple[torch.optim.Optimizer, ref[torch.Tensor], int]] = {}
         """For each parameter, the optimizer that stepped it last, the gradient, and the number of writes to that."""
         self.has_state = False
-        """Whether an optimizer that has made a step remembers anything, such as momentum."""
+        """Whether an optimizer that has made a step remembers anything, such as momentum, or has a scheduler."""
 
     @cached_property
     def foreign(self) -> WeakValueDictionary[int, torch.Tensor]:
@@ -394,7 +435,8 @@ class Steering:
 
     def after(self) -> None:
         """Know that a step is over."""
-        self.has_state |= any(self._within.pop()[0].state.values())
+        optimizer = self._within.pop()[0]
+        self.has_state = self.has_state or any(optimizer.state.values()) or _has_scheduler(optimizer)
 
 
 @torch.no_grad()
@@ -435,10 +477,10 @@ class Resumed:
     """Let an optimizer go on from an earlier state; `state()` gives what it remembers after its steps.
 
     The state is part of a client's memory, `Tensors`; there is none where nothing is remembered. "optimizer.0.exp_avg"
-    is the tensor `exp_avg` of parameter 0, "optimizer.group 0.d" a setting that the optimizer has changed by itself; a
-    name that ends in "=" is that of a Python number. The learning rate is none of them: that of the round counts, and a
-    scheduler in the function that makes the optimizer begins anew from it. In a group that was added during training,
-    "added 4" is parameter 4 of the module, and "group added 4" the group that begins with it.
+    is the tensor `exp_avg` of parameter 0, "optimizer.group 0.d" a setting that the optimizer has changed by itself;
+    "optimizer.whole.k" belongs to no parameter. A name that ends in "=" is that of a Python number. The learning rate
+    is none of them: that of the round counts. In a group that was added during training, "added 4" is parameter 4 of
+    the module, and "group added 4" the group that begins with it.
 
     Raises `ConfigError` where the optimizer does not tell its state, or has more in it than tensors and numbers.
     """
@@ -449,8 +491,11 @@ class Resumed:
         if not hasattr(optimizer, "state_dict") or not hasattr(optimizer, "load_state_dict"):
             problem = "it has no state_dict() and load_state_dict(), so it would restart in each round"
             raise ConfigError(self._name, problem, hint="Add the two methods")
+        if not (initial := optimizer.state_dict()).keys() >= {"state", "param_groups"}:
+            problem = "its state_dict() does not have torch's `state` and `param_groups`, so it cannot be kept"
+            raise ConfigError(self._name, problem, hint="To use several optimizers, return a list of them")
         self._optimizer = optimizer
-        self._settings = [dict(group) for group in optimizer.state_dict()["param_groups"]]
+        self._settings = [dict(group) for group in initial["param_groups"]]
         self._added: dict[str, str] = {}  # for a position in an added group, its name in the memory
         self._waiting: dict[str, torch.Tensor] = {}  # the state of groups that have not been added again
         if memory:
@@ -488,7 +533,12 @@ class Resumed:
             tensor = self._waiting.pop(name)
             value = tensor.item() if key.endswith("=") else tensor
             if owner.startswith(_GROUP):
-                target = restored["param_groups"][int(owner.removeprefix(_GROUP))]
+                at = int(owner.removeprefix(_GROUP))
+                target = restored["param_groups"][at]
+                if value is tensor:  # torch moves only the state of parameters
+                    value = tensor.to(cast(Any, self._optimizer).param_groups[at]["params"][0].device)
+            elif owner == _WHOLE:
+                target = restored["state"]
             else:
                 target = restored["state"].setdefault(int(owner), {})
             target[key.removesuffix("=")] = value
@@ -502,8 +552,9 @@ class Resumed:
             problem = f"the number of its parameter groups changed {counts}, so its state cannot be kept between rounds"
             raise ConfigError(self._name, problem, hint="Create it with all groups; it skips frozen parameters")
         for position, entry in now["state"].items():
-            at = self._added.get(str(position), position)
-            for key, value in entry.items():
+            is_of_parameter = isinstance(entry, Mapping)
+            at = self._added.get(str(position), position) if is_of_parameter else _WHOLE
+            for key, value in entry.items() if is_of_parameter else [(position, entry)]:
                 if isinstance(value, torch.Tensor):
                     found[f"{at}.{key}"] = value.to_dense()  # the momentum of sparse gradients is sparse
                 elif isinstance(value, int | float | np.number):
@@ -516,4 +567,6 @@ class Resumed:
             changed = {key: python_number(group[key]) for key in numbers if key != "lr"}
             owner = self._added.get(f"{_GROUP}{at}", f"{_GROUP}{at}")
             found |= {f"{owner}.{key}=": value for key, value in changed.items() if value != before.get(key)}
+            tensors = (key for key, value in group.items() if isinstance(value, torch.Tensor))
+            found |= {f"{owner}.{key}": group[key] for key in tensors if not key.endswith("lr")}
         return capture({f"{self._prefix}{name}": value for name, value in found.items()}) if found else NO_TENSORS

@@ -95,7 +95,7 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
     """Yield the dotted names by which a function reaches outside, each with its value and how it is written."""
     own = function.__code__
     local = dict(zip(reversed(own.co_varnames[: own.co_argcount]), reversed(function.__defaults__ or ()), strict=False))
-    local.update(function.__kwdefaults__ or {})
+    local = {name: value for name, value in (local | (function.__kwdefaults__ or {})).items() if value is not None}
     for name, cell in zip(own.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # it is still empty
             local[name] = cell.cell_contents

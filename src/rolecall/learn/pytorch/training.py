@@ -142,6 +142,7 @@ def train(
             with stream.drawing() if optimizer.is_custom else nullcontext():
                 optimizer.step(steering if optimizer.replaces_gradients else None)
             steps += 1
+    lent.warn_of_new_parameters(parameters)
     return steps, samples, mean.value, measurement.values()
 
 
@@ -186,6 +187,7 @@ def compute_gradients(
     reader = BatchReader(data, module, parameters=parameters, for_function=loss.is_function)
     value, _ = _backward(module, reader, batch, loss, stream, technique, minimization)
     _require_gradients(module, parameters)
+    lent.warn_of_new_parameters(parameters)
     return value
 
 

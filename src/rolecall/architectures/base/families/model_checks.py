@@ -9,7 +9,9 @@ from typing import Any, Final
 
 from rolecall.app.spec import ElementSpec
 from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.core.annotations import signature_of
+from rolecall.core.errors import ConfigError
 from rolecall.core.randomness import PrivateRandom, is_packaged
 from rolecall.learn.adapters.keras_model import KerasModel, is_keras_model
 
@@ -50,3 +52,7 @@ def adapt_to_model(build: Build) -> None:
         build.model = KerasModel(build.model)
     if "lr" in build.defaults and "lr" not in build.given and (lr := _find_own_lr(build.model)) is not None:
         build.defaults["lr"] = lr
+    if hasattr(build.given.get("lr"), "get_last_lr"):
+        raise ConfigError("lr", "found a scheduler of torch", hint="Give a number, or a function of the round")
+    if "lr" in build.given and getattr(build.model, "_ignores_lr", False):
+        warn_of_no_effect(build.name, "lr=", "the model's optimizer= sets its own rate", "Use its second argument")
