@@ -60,6 +60,8 @@ class ArrayDataset:
         name: str = "data",
         held_out: Dataset | None = None,
     ) -> None:
+        if hasattr(x, "toarray"):
+            raise CallerError(f"dataset {name!r}: x is a sparse matrix. Give x.toarray(), or a Dataset of torch.")
         self.x, self.y, self.name, self.held_out = _read_only(x), _read_only(y), name, held_out
         self.legend: dict[str, dict[str, int]] = {}
         """For tables, the numbers of the names under "feature" and "class"; a resumed run must keep them.

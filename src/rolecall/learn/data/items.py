@@ -17,11 +17,12 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import CallerError, ConfigError
-from rolecall.core.randomness import PrivateRandom
+from rolecall.core.notices import warn_once
+from rolecall.core.randomness import PrivateRandom, is_packaged
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels, to_numpy
 from rolecall.learn.data.hugging import is_hugging
-from rolecall.learn.data.streams import WINDOW, SampleStream
+from rolecall.learn.data.streams import WINDOW, SampleStream, find_class
 
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader
@@ -82,6 +83,7 @@ class ItemDataset:
         loading: Mapping[str, Any] | None = None,
     ) -> None:
         self._items, self._collate, self.loading = items, collate, dict(loading or {})
+        self._length = len(items) if isinstance(items, Sized) else None
         self._indices: Indices = np.arange(len(items)) if indices is None else to_numpy(indices, np.int64)
         source = items.source if isinstance(items, SampleStream) else items
         self.name, self.held_out = type(source).__name__, held_out
@@ -112,6 +114,19 @@ class ItemDataset:
         """The size of the windows within which samples are shuffled, or None to shuffle all."""
         return WINDOW if isinstance(self._items, SampleStream) else None
 
+    def warn_of_other_length(self) -> None:
+        """Warn if the user's dataset has grown or shrunk, which the indices do not follow."""
+        if self._length is not None and (length := len(self._items)) != self._length:
+            problem = f"its length has changed from {self._length} to {length}, and clients keep their first samples"
+            warn_once(f"dataset {self.name!r}: {problem}. Make your own DataLoader in train=.", f"length {self.name}")
+
+    def resolve_indices(self) -> tuple[Any, Indices]:
+        """Return the dataset within any `Subset`s of torch, and the position of each sample in it."""
+        items, indices = self._items, self._indices
+        while is_of_torch(items, "Subset") and type(items).__module__.startswith("torch."):
+            items, indices = items.dataset, to_numpy(items.indices, np.int64)[indices]
+        return items, indices
+
     def reader(self) -> Callable[[Indices], tuple[Any, Any]]:
         """Return a function that reads the samples and labels at given indices.
 
@@ -138,6 +153,17 @@ class ItemDataset:
             problem = f"dataset {self.name!r}: items of different sizes cannot make a batch"
             cure = "Give a DataLoader with a collate_fn that pads them, or with batch_size=1, also as test="
             raise CallerError(f"{problem}. {cure}.") from error
+
+    def batch_like_loader(self, rows: list[Any]) -> Any:
+        """Collate items for a user's loop, which expects the nested columns of dicts as its `DataLoader` made them."""
+        from torch.utils.data import default_collate
+
+        batch = self.batch(rows)
+        for name, first in rows[0].items() if self.loading and isinstance(rows[0], Mapping) else ():
+            if isinstance(first, Mapping) or (isinstance(first, list | tuple) and first and _is_numbers(first)):
+                with suppress(TypeError, RuntimeError, KeyError):  # they differ in size, or are no numbers
+                    batch[name] = default_collate([row[name] for row in rows])
+        return batch
 
     def _parted(self, found: Any) -> tuple[Any, Any]:
         """Return a batch as samples and labels."""
@@ -246,6 +272,9 @@ class ItemDataset:
             return stored
         if class_labels(self._known_labels) is None and (stored := _labels(self._items)) is not None:
             return stored[self._indices]  # the transform makes other targets of classes, such as smoothed vectors
+        if (count := len(self._known_labels)) != len(self):
+            problem = f"its collate_fn gives {count} labels for {len(self)} items, and a partition needs one each"
+            raise CallerError(f"dataset {self.name!r}: {problem}. Give the dataset `targets`.")
         return self._known_labels
 
     @cached_property
@@ -264,13 +293,25 @@ class ItemDataset:
     def _read(self, part: Literal["samples", "labels"]) -> Array:
         """Read all items for their samples or labels."""
         with PrivateRandom(0).drawing(once=True):  # transforms leave the draws of others alone
-            batches = read_in_order(self, self.reader(), _AT_ONCE)
+            read = partial(self._read_aligned, self.fetcher()) if self._collate and part == "labels" else self.reader()
+            batches = read_in_order(self, read, _AT_ONCE)
             found = [batch[0 if part == "samples" else 1] for batch in batches]
         if not all(hasattr(values, "numpy") for values in found):
             problem = f"dataset {self.name!r}: its {part} are not one array"
             other = ", or name a partition's column: 'dirichlet(0.5, label=topic)'" if part == "labels" else ""
             raise CallerError(f"{problem}, which this needs. Give rolecall.learn.ArrayDataset(x, y){other}.")
         return np.concatenate([to_numpy(values) for values in found])
+
+    def _read_aligned(self, fetch: Callable[[Indices], list[Any]], at: Indices) -> tuple[None, Any]:
+        """Read labels in the order of the items, which a collate function may change, as by sorting them by length."""
+        import torch
+
+        rows = fetch(at)
+        stored, labels = [*map(find_class, rows)], self._parted(self.batch(rows))[1]
+        if getattr(labels, "ndim", 0) == 1 and labels.tolist() != stored:
+            with suppress(Exception):  # it needs several items
+                labels = torch.cat([self._parted(self.batch([row]))[1].reshape(1) for row in fetch(at)])
+        return None, labels
 
 
 class _Column(NDArrayOperatorsMixin):
@@ -537,6 +578,12 @@ def _opened(loader: Any) -> tuple[Any, dict[str, Any]]:
     if batches is None:
         hint = "Give a batch_size, and a dataset whose items are single samples"
         raise ConfigError("dataset", "a DataLoader with batch_size=None makes no batches", hint=hint)
+    if isinstance(batches, Sequence):
+        hint = "Give a batch_size, or make this DataLoader in your own train= function"
+        raise ConfigError("dataset", "its batch_sampler is a list, whose batches would be lost", hint=hint)
+    if type(loader).__iter__ is not data.DataLoader.__iter__ and not is_packaged(type(loader)):
+        cure = "Move what it does to batches into collate_fn"
+        warn_once(f"{type(loader).__name__}.__iter__ is not used, since each client gets a new DataLoader. {cure}.")
     loading = {name: getattr(loader, name) for name in _LOADING}
     options = {"collate": None if loader.collate_fn is data.default_collate else loader.collate_fn, "loading": loading}
     is_plain = type(batches) is data.BatchSampler

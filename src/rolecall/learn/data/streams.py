@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -83,7 +84,7 @@ class SampleStream:
 
     def _watch_order(self, number: int, row: Any) -> None:
         """Warn if a sample has another class than in an earlier pass; random transforms change only its inputs."""
-        if id(self.source) in _reported or (label := _find_class(row)) is None:
+        if id(self.source) in _reported or (label := find_class(row)) is None:
             return
         if _first_labels.setdefault(self, {}).setdefault(number, label) != label:
             _reported[id(self.source)] = self.source
@@ -94,7 +95,7 @@ class SampleStream:
             )
 
 
-def _find_class(row: Any) -> int | None:
+def find_class(row: Any) -> int | None:
     """Return the label of an item if it is a single whole number."""
     if isinstance(row, Mapping):
         label = row.get("label", row.get("labels"))
@@ -106,7 +107,7 @@ def _find_class(row: Any) -> int | None:
 
 def _length(source: Any) -> int:
     """Return how many samples an iterable data set has."""
-    if hasattr(source, "__len__"):
+    with suppress(TypeError):  # it has no length, or is a `ChainDataset` of streams without one
         return len(source)
     total = 0
     with PrivateRandom(0).drawing(once=True):  # what it draws leaves the draws of others alone

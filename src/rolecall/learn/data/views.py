@@ -11,11 +11,12 @@ import numpy.typing as npt
 
 from rolecall.core.elements import copies_only
 from rolecall.core.errors import CallerError, ConfigError, nearest
+from rolecall.core.notices import warn_once
 from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.access import reveal
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, batches_of_epoch, class_labels, to_numpy
-from rolecall.learn.data.items import dataset_of
+from rolecall.learn.data.items import ItemDataset, dataset_of
 
 if TYPE_CHECKING:
     from rolecall.learn.data.items import AnyDataset
@@ -87,6 +88,9 @@ def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset:
     most = len(data) - 1
     count = max(min(1, most), min(most, round(share * len(data))))
     order = np.random.default_rng(python_number(seed) % 2**64).permutation(len(data))
+    if isinstance(data, ItemDataset) and len(np.unique(data.resolve_indices()[1])) < len(data):
+        problem = f"dataset {data.name!r} repeats samples, so clients may train on those that they are tested on"
+        warn_once(f"{problem}. Split the data before you repeat any, and give each client a pair (train, test).")
     kept: ArrayDataset = part_of(data, np.sort(order[count:]))
     kept.held_out = part_of(data, np.sort(order[:count]))
     return kept

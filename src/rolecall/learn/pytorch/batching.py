@@ -125,6 +125,10 @@ class Batching:
         """Return what `batches_of_epoch` has to know of data and module."""
         if not isinstance(data, ItemDataset):
             return {"join_lone": self._joins_lone(data, batch_size)}
+        data.warn_of_other_length()
+        if data.loading.get("worker_init_fn") and data.loading.get("num_workers") and True not in self.settings[1]:
+            cure = "Do its work in the dataset, or give train="
+            warn_once(f"dataset {data.name!r}: the built-in loop has no workers, and calls no worker_init_fn. {cure}.")
         window = data.window if data.loading.get("shuffle", True) else 1
         if data.loading.get("drop_last"):
             return {"drop_last": True, "window": window, "parts": self.parts}

@@ -54,7 +54,7 @@ def make_loader(
     options: dict[str, Any] = {}
     if isinstance(data, ItemDataset):
         options = {name: value for name, value in data.loading.items() if name not in ("batch_size", "shuffle")}
-        options["collate_fn"] = data.collate or data.batch
+        options["collate_fn"] = data.collate or data.batch_like_loader
         dataset = _user_dataset(data if chosen is None else data.subset(chosen))
         guard_reads(dataset)
         guard_reads(data.items)
@@ -210,18 +210,19 @@ class ClientSubset(Subset[Any]):
     """A client's partition, with the attributes of the whole data set, such as `classes`, and its own `targets`.
 
     An attribute that is assigned, such as `transform`, is set on a shallow copy: other clients share the data set.
+    Methods such as `set_epoch` act on that copy too.
     """
 
     def __init__(self, data: ItemDataset) -> None:
-        items, indices = data.items, data.indices
-        while type(items) is Subset:
-            indices = to_numpy(items.indices, np.int64)[indices]
-            items = items.dataset
+        items, indices = data.resolve_indices()
         vars(self).update(dataset=items, indices=indices.tolist(), _data=data)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # copies look for such names before they have `_data`
             raise AttributeError(name)
+        if name.startswith("set_") and hasattr(self.dataset, name):
+            self.dataset = copy.copy(self.dataset)
+            return getattr(self.dataset, name)
         return self._data.attribute(name)
 
     def __setattr__(self, name: str, value: Any) -> None:
