@@ -267,6 +267,7 @@ class Batching:
         """Return the result of a trial with a copy of the module and a few samples, or raise its first error.
 
         Samples of different sizes, and modules that are written for one at a time, work only in smaller batches.
+        Others need the size that they are trained with.
         """
 
         def attempt(count: int) -> T:
@@ -276,7 +277,7 @@ class Batching:
         try:
             return attempt(8)
         except Exception:
-            for count in (2, 1):
+            for count in (2, 1, resolve_batch_size(data, None)):
                 with suppress(Exception):
                     return attempt(count)
             raise

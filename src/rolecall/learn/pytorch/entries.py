@@ -27,6 +27,7 @@ class Entries(NamedTuple):
     change beside them, such as counters that do not travel: it is as at the start in each training. `frozen_norms`
     names the normalization layers that were given frozen and in evaluation mode, and whose statistics may still change.
     `ties` maps each further name of a shared tensor to its first. `masks` are constant buffers with infinities.
+    `frozen_dropouts` names the dropout layers of the children that were given frozen and in evaluation mode.
     """
 
     whole: dict[str, Part]
@@ -36,6 +37,7 @@ class Entries(NamedTuple):
     frozen_norms: tuple[str, ...]
     ties: Mapping[str, str] = {}
     masks: tuple[str, ...] = ()
+    frozen_dropouts: tuple[str, ...] = ()
 
     @property
     def changing(self) -> frozenset[str]:
@@ -81,7 +83,7 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     Raises `ConfigError` for a pattern that fits no entry, and where nothing is left that travels.
     """
     whole, names, masks = _parts(module), _names(module), _masks(module)
-    norms = _find_frozen_norms(module)  # before `exchange` freezes more
+    norms, dropouts = _find_frozen_layers(module)  # before `exchange` freezes more
     personal = _chosen("local", local, names) - masks
     if exchange is None:
         shared = {first for first in names if whole[first] != "frozen"} - personal - masks
@@ -106,20 +108,22 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     sent, kept, own = ({name: whole[name] for name in names if name in kind} for kind in (shared, personal, rest))
     ties = {name: first for first, all_of in names.items() for name in all_of[1:]}
     frozen_norms = tuple(name for name in norms if f"{name}.running_mean" not in rest)
-    return Entries(whole, sent, kept, own, frozen_norms, ties, tuple(sorted(masks)))
+    return Entries(whole, sent, kept, own, frozen_norms, ties, tuple(sorted(masks)), tuple(dropouts))
 
 
-def _find_frozen_norms(module: nn.Module) -> list[str]:
-    """Return the layers with running statistics that are frozen and in evaluation mode, while others are training.
+def _find_frozen_layers(module: nn.Module) -> tuple[list[str], list[str]]:
+    """Return the normalization and dropout layers that are frozen and in evaluation mode, while others are training.
 
     If no layer is, as after `from_pretrained`, the mode says nothing about what the user wants.
     """
     layers = dict(module.named_modules())
     computing = (layer for layer in layers.values() if [*layer.parameters(recurse=False)] or not [*layer.children()])
     if not any(layer.training for layer in computing):
-        return []
+        return [], []
     norms = (name for name, layer in layers.items() if isinstance(layer, NormBase) and layer.running_mean is not None)
-    return [name for name in norms if not layers[name].training and _is_frozen(layers, name)]
+    idle = (name for name, layer in layers.items() if isinstance(layer, nn.Dropout) and layer.p and not layer.training)
+    dropouts = [name for name in idle if "." in name and _is_frozen(layers, name.partition(".")[0])]
+    return [name for name in norms if not layers[name].training and _is_frozen(layers, name)], dropouts
 
 
 def _is_frozen(layers: dict[str, nn.Module], name: str) -> bool:

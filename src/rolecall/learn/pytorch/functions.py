@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import sys
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
@@ -16,7 +17,7 @@ from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.learn.metrics import as_number, metrics_fault
 from rolecall.learn.model import TrainingContext
-from rolecall.learn.pytorch.internals import count_writes, name_parameters
+from rolecall.learn.pytorch.internals import count_writes, list_forward_hooks, name_parameters
 from rolecall.learn.pytorch.lightning import is_lightning_module
 from rolecall.learn.pytorch.module_pool import WorkingCopy
 from rolecall.learn.pytorch.optimizers import Steering
@@ -93,6 +94,7 @@ def trained_by(
     before = None if is_as_loaded else {name: parameter.detach().clone() for name, parameter in trained.items()}
     if not is_lightning_module(module):  # `Trainer.fit` leaves a layer in evaluation mode, such as a frozen backbone
         set_training_mode(lent, steering.minimization)
+    _update_pruned_weights(lent)
     with steering.of_any_optimizer():
         found = measured_by("train", function, module, loader, context)
     unstepped = [name for name in trained if not steering.has_stepped(name)]
@@ -108,6 +110,17 @@ def trained_by(
     elif not steering.steps and context.lr and trained and all(count_writes(now[key]) == writes[key] for key in writes):
         _report_unchanged(steering, context, has_gradients=any(value.grad is not None for value in trained.values()))
     return found
+
+
+def _update_pruned_weights(lent: WorkingCopy) -> None:
+    """Compute each pruned `weight` from the values just loaded: further pruning ranks it before any forward pass."""
+    if (prune := sys.modules.get("torch.nn.utils.prune")) is None:
+        return
+    with torch.no_grad():
+        for layer in lent.list_layers():
+            for hook in list_forward_hooks(layer):
+                if isinstance(hook, prune.BasePruningMethod):
+                    hook(layer, ())
 
 
 def _report_unchanged(steering: Steering, context: TrainingContext, *, has_gradients: bool) -> None:

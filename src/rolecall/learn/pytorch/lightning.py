@@ -277,7 +277,13 @@ def validate(
         if not module.automatic_optimization:
             problem = f"{name} optimizes manually, so its `training_step` cannot test it"
             raise ConfigError("TorchModel", problem, hint="Define `validation_step`, or give evaluate=")
-        return _test_by_training_step(technique, module, loader, context)
+        try:
+            return _test_by_training_step(technique, module, loader, context)
+        except RuntimeError as error:
+            if "does not require grad" not in str(error):
+                raise
+            problem = f"{name} is tested by its `training_step`, which needs gradients"
+            raise ConfigError("TorchModel", problem, hint="Define `validation_step`, or give evaluate=") from error
     returned, logged = _run_test(technique, module, loader, context, is_test=is_test, is_loss=False)
     found = returned | logged
     if "loss" in found or not module.automatic_optimization:

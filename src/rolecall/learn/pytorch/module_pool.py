@@ -28,17 +28,18 @@ from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.frozen_weights import CURE, FrozenWeights, compute_checksums
 from rolecall.learn.pytorch.modules import duplicate
-from rolecall.learn.pytorch.reading import Inputs, run
+from rolecall.learn.pytorch.reading import Inputs, run_trial
 from rolecall.learn.pytorch.residence import copy_values
+from rolecall.learn.pytorch.shared_state import is_users_class
 
 logger = logging.getLogger(__name__)
 
 
 def draws(module: nn.Module, inputs: Inputs) -> tuple[str, ...]:
     """Return the generators that `module` draws from for `inputs`; may change `module`."""
-    with PrivateRandom(0).drawing(once=True), torch.no_grad():
+    with PrivateRandom(0).drawing(once=True):
         before = states()
-        run(module, inputs)
+        run_trial(module, inputs)
         return tuple(name for name, state in states().items() if state != before.get(name))
 
 
@@ -163,8 +164,8 @@ class ModulePool:
         return lent
 
     def _watch_norms(self, module: nn.Module) -> AbstractContextManager[None]:
-        norms = self._entries.frozen_norms
-        return _warn_of_changed_norms(module, norms) if norms else nullcontext()
+        norms, dropouts = self._entries.frozen_norms, self._entries.frozen_dropouts
+        return _warn_of_lost_modes(module, norms, dropouts) if norms or dropouts else nullcontext()
 
     @contextmanager
     def trial_copy(self, device: torch.device) -> Iterator[nn.Module]:
@@ -174,7 +175,7 @@ class ModulePool:
 
 
 @contextmanager
-def _warn_of_changed_norms(module: nn.Module, norms: Sequence[str]) -> Iterator[None]:
+def _warn_of_lost_modes(module: nn.Module, norms: Sequence[str], dropouts: Sequence[str]) -> Iterator[None]:
     means = [module.get_buffer(f"{name}.running_mean").detach() for name in norms]
     before = compute_checksums(means)
     yield
@@ -185,6 +186,10 @@ def _warn_of_changed_norms(module: nn.Module, norms: Sequence[str]) -> Iterator[
             cure = "give exchange= only the layers to train, or override the module's train() to call its eval()"
             warn_once(f"{type(module).__name__}: {problem}. To keep them, {cure}.")
             break
+    active = (name for name, layer in module.named_modules() if name in dropouts and layer.training)
+    if dropouts and (name := next(active, "").partition(".")[0]):
+        problem = f"{name!r} was given frozen and in evaluation mode, but training switches its dropout on"
+        warn_once(f"{type(module).__name__}: {problem}. Override the module's train() to call its eval().")
 
 
 class WorkingCopy:
@@ -235,6 +240,24 @@ class WorkingCopy:
         name = next(name for name, value in now.items() if id(value) not in known)
         problem = f"{name!r} was created during training, so it is neither trained nor sent"
         warn_once(f"{type(self.module).__name__}: {problem}. Run the module once on a sample before you pass it.")
+
+    def warn_of_counters(self, template: nn.Module) -> None:
+        """Warn if training has changed a number in an attribute of a user's layer, which the next copy lacks.
+
+        A float that begins at 0 is usually a value for the log.
+        """
+        if self._is_as_indexed():
+            return
+        originals = dict(template.named_modules())
+        for prefix, layer in self.module.named_modules():
+            for name, first in vars(originals.get(prefix, layer)).items():
+                is_number = type(first) is int or (type(first) is float and abs(first) > 0)
+                now = vars(layer).get(name)
+                if is_number and type(now) in (int, float) and now != first and is_users_class(type(layer)):
+                    problem = f"training changes the attribute {f'{prefix}.{name}'.lstrip('.')!r}"
+                    cure = "To keep it, make it a tensor with register_buffer"
+                    warn_once(f"{type(template).__name__}: {problem}, which is {first} again in each round. {cure}.")
+                    return
 
     def load(self, values: Tensors) -> None:
         """Write the entries that training may change."""

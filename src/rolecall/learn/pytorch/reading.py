@@ -56,6 +56,18 @@ def run(module: nn.Module, inputs: Inputs) -> Any:
     return run_with_repairs(module, inputs)[0]
 
 
+def run_trial(module: nn.Module, inputs: Inputs) -> None:
+    """Make a forward pass without gradients, unless `forward` differentiates, as that of a force field does."""
+    try:
+        with torch.no_grad():
+            run(module, inputs)
+    except RuntimeError as error:
+        if "does not require grad" not in str(error):
+            raise
+        with torch.enable_grad():
+            run(module, inputs)
+
+
 def run_with_repairs(module: nn.Module, inputs: Inputs, repairs: InputRepairs = NO_REPAIRS) -> tuple[Any, InputRepairs]:
     """Return the module's outputs, and the repairs that its inputs needed.
 

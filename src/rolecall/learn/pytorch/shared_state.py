@@ -80,6 +80,11 @@ def find_shared_state(*roots: object, only_writes: bool = False) -> str | None:
     return None
 
 
+def is_users_class(kind: type) -> bool:
+    """Return whether a class has a method that is neither rolecall's nor that of an installed package."""
+    return any(map(_is_users, vars(kind).values()))
+
+
 def _is_method(name: str, member: object) -> bool:
     return isinstance(member, FunctionType | staticmethod | classmethod) and not name.endswith("init__")
 

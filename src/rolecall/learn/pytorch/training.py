@@ -35,7 +35,7 @@ from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import WorkingCopy, memories
 from rolecall.learn.pytorch.opacus_noise import warn_of_penalties
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
-from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
+from rolecall.learn.pytorch.reading import BatchReader, Inputs, run_trial
 from rolecall.learn.pytorch.residence import capture, copy_values
 from rolecall.learn.pytorch.technique import Technique
 from rolecall.runtime.hosting.computing import usable_cores
@@ -93,8 +93,8 @@ def needs_pairs(module: nn.Module, sample: Inputs) -> bool:
     if has_batch_norm(module):
         return True
     try:
-        with PrivateRandom(0).drawing(once=True), torch.no_grad():
-            run(module.train(), sample)
+        with PrivateRandom(0).drawing(once=True):
+            run_trial(module.train(), sample)
     except ValueError as error:  # it normalises by a function, not by a layer
         return _TOO_FEW in str(error)
     return False

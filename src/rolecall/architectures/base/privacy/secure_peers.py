@@ -126,4 +126,10 @@ class NeighbourSum:
             checksum += message.vectors[1]
         if checksum[0] != len(messages):
             raise SecureSumFailed("the masks of its neighbours did not cancel")
-        return like.replace(averaged.like(self.fixed_point.decode(total) / sum(self.weights.values())))
+        weight = sum(self.weights.values())
+        mean = like.replace(averaged.like(self.fixed_point.decode(total) / weight))
+        if not (own := like.only("statistics")):
+            return mean
+        # Rounding would shrink a small constant in every round, so a buffer stays if it differs by no more than that.
+        others, rounding = mean.only("statistics").flat, len(messages) * self.fixed_point.step / 2 / weight
+        return mean.replace(own.like(np.where(abs(others - own.flat) <= rounding, own.flat, others)))

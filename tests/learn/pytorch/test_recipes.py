@@ -1,0 +1,117 @@
+"""Modules of self-supervised, generative and scientific recipes train as in plain torch, or get a warning."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+from torch.utils.data import DataLoader, TensorDataset
+
+import rolecall as rc
+from rolecall.architectures import dpsgd, fedavg, fedsgd
+from rolecall.core.notices import forget_warnings
+from rolecall.learn import TorchModel
+
+X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
+DATA = TensorDataset(X, X.argmax(1))
+
+
+@pytest.fixture(autouse=True)
+def _new_run():
+    forget_warnings()
+    torch.manual_seed(0)
+
+
+def run(model, data=DATA, module=fedavg, clients=1, **options):
+    app = module.app(model, [data] * clients, test=data, **{"rounds": 2} | options)
+    return rc.run_sync(app, engine="sim", seed=1).final.torch()
+
+
+def train(net, loader, context=None):
+    device = next(net.parameters()).device
+    optimizer = torch.optim.SGD(net.parameters(), 0.5)
+    for x, y in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(net(x.to(device)), y.to(device)).backward()
+        optimizer.step()
+
+
+class Annealed(nn.Linear):
+    def __init__(self, first, factor, added):
+        super().__init__(4, 4)
+        self.value, self.factor, self.added = first, factor, added
+
+    def forward(self, x):
+        self.value = self.value * self.factor + self.added
+        return super().forward(x)
+
+
+@pytest.mark.parametrize(("module", "own"), [(fedavg, None), (fedavg, train), (fedsgd, None)])
+@pytest.mark.parametrize(("numbers", "warns"), [((0, 1, 1), True), ((1.0, 0.9, 0), True), ((0.0, 0, 0.3), False)])
+def test_a_counter_in_an_attribute_gets_a_warning(module, own, numbers, warns, caplog):
+    run(TorchModel(nn.Sequential(Annealed(*numbers)), train=own), module=module)
+    assert ("training changes the attribute '0.value'" in caplog.text) == warns
+
+
+def test_pruning_ranks_the_weights_of_its_round():
+    def prune_and_train(net, loader, context=None):
+        prune.l1_unstructured(net, "weight", 0.2)
+        train(net, loader)
+
+    net, loader = prune.identity(nn.Linear(4, 4), "weight"), DataLoader(DATA, 8)
+    found = run(TorchModel(net, train=prune_and_train), loader, rounds=4)
+    for _ in range(4):
+        net(X)  # which updates `weight`
+        prune_and_train(net, loader)
+    torch.testing.assert_close(found["weight_mask"], net.weight_mask)
+
+
+class Distilling(nn.Module):
+    def __init__(self, keeps_mode):
+        super().__init__()
+        self.keeps_mode, self.student = keeps_mode, nn.Linear(4, 4)
+        self.teacher = nn.Sequential(nn.Dropout(), nn.Linear(4, 4)).requires_grad_(False).eval()
+
+    def forward(self, x):
+        return self.student(x) + (self.teacher.eval() if self.keeps_mode else self.teacher)(x)
+
+
+@pytest.mark.parametrize("keeps_mode", [False, True])
+def test_dropout_in_a_frozen_teacher_gets_a_warning(keeps_mode, caplog):
+    run(TorchModel(Distilling(keeps_mode), exchange="student.*"))
+    assert ("switches its dropout on" in caplog.text) != keeps_mode
+
+
+class Force(nn.Linear):
+    def forward(self, x):
+        x = x.clone().requires_grad_()
+        return torch.autograd.grad(super().forward(x).tanh().sum(), x, create_graph=True)[0]
+
+
+class FixedBatch(nn.Linear):
+    def forward(self, x):
+        return super().forward(x).view(12, 4)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"), [(Force, {"batch_size": 12}), (FixedBatch, {"batch_size": 12, "drop_last": True})]
+)
+def test_modules_that_need_gradients_or_their_batch_size_train(kind, options):
+    net, loader = kind(4, 4), DataLoader(DATA, **options)
+    found = run(TorchModel(copy.deepcopy(net), evaluate=lambda *_: 0.0), loader, rounds=1, lr=0.5)
+    train(net, loader)
+    torch.testing.assert_close(found["weight"], net.weight.detach())
+
+
+def test_a_module_that_needs_gradients_takes_a_last_batch_of_one_sample():
+    assert run(TorchModel(Force(4, 4), evaluate=lambda *_: 0.0), batch_size=23)["weight"].isfinite().all()
+
+
+def test_a_secure_sum_between_peers_keeps_small_constants():
+    net = nn.Linear(4, 4)
+    net.register_buffer("schedule", torch.logspace(0, -12, 13))
+    found = run(net, module=dpsgd, clients=4, topology="ring", secure="secagg(bits=32)")
+    torch.testing.assert_close(found["schedule"], net.schedule, rtol=1e-6, atol=0)
