@@ -37,6 +37,7 @@ def train(batch_form, padding, form="whole"):
     def make_sample(shift):
         words = torch.randint(1, 11, (6,))
         ids, labels = pad(words, (0, padding)), pad((words + shift) % 4, (0, padding), value=-100)
+        labels[:2] = -100  # a prompt, which is no padding
         named = {"input_ids": ids, "attention_mask": (ids > 0).long(), "labels": labels}
         return {"dict": named, "tuple": tuple(named.values()), "pair": (ids, labels)}[batch_form]
 
@@ -46,7 +47,7 @@ def train(batch_form, padding, form="whole"):
 
 @pytest.mark.parametrize("batch_form", ["dict", "tuple", "pair"])
 def test_padding_does_not_change_the_model(batch_form, caplog):
-    assert train(batch_form, 9).allclose(train(batch_form, 0), atol=1e-5)
+    assert train(batch_form, 9).allclose(train("dict", 0), atol=1e-5)
     assert "MOON" not in caplog.text
 
 

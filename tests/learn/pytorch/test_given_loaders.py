@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import ChainDataset, DataLoader, Dataset, IterableDataset, Subset, SubsetRandomSampler
+from torch.utils.data import (
+    ChainDataset,
+    DataLoader,
+    Dataset,
+    IterableDataset,
+    Subset,
+    SubsetRandomSampler,
+    default_collate,
+)
 
 import rolecall as rc
 from rolecall.architectures import fedavg, fedsgd
 from rolecall.core.notices import forget_warnings
-from rolecall.errors import ApplicationFailed, CallerError, ConfigError
+from rolecall.errors import CallerError, ConfigError
 from rolecall.learn import ArrayDataset, TorchModel, dataset_of, hold_out
 
 
@@ -59,17 +69,31 @@ def test_a_collate_function_that_sorts_does_not_mix_up_a_partition(kind):
     assert sorted(map(sorted, seen)) == [[0], [1]]
 
 
-def test_a_collate_function_that_drops_items_cannot_be_partitioned_by_label():
-    loader = DataLoader(Rows(), 4, collate_fn=lambda rows: sort_and_stack([row for row in rows if row[0][0] > 2]))
-    with pytest.raises((ApplicationFailed, CallerError), match="9 labels for 12 items"):
-        run(loader, clients=2, partition="shards(1)")
+@pytest.mark.parametrize("convert", [lambda y: y[:, None].float(), lambda y: nn.functional.one_hot(y, 2)])
+def test_columns_and_one_hot_labels_keep_the_order_of_the_items(convert):
+    def collate(rows):
+        x, y = sort_and_stack(rows)
+        return x, convert(y)
+
+    assert dataset_of(DataLoader(Rows(), 4, collate_fn=collate)).y[:, -1].tolist() == [0, 1] * 6
 
 
-def test_nested_dict_items_are_collated_as_in_torch():
+def test_a_collate_function_that_drops_items_does_not_shift_a_partition():
+    loader, seen = DataLoader(Rows(), 12, collate_fn=lambda rows: sort_and_stack([r for r in rows if r[0][0] != 3])), []
+    assert dataset_of(loader).y.tolist()[:9] == [0, 1] * 4 + [0]
+    run(loader, lambda net, loader, context: seen.extend(y for _, y in loader), clients=2, partition="shards(1)")
+    assert sorted(labels.unique().tolist() for labels in seen) == [[0], [1]]
+
+
+def test_nested_dict_items_get_a_warning_whose_advice_gives_the_layout_of_torch(caplog):
     items = [{"views": [torch.ones(2) * at, torch.zeros(2)], "more": {"weight": 1.0}, "label": 0} for at in range(3)]
-    given, seen = DataLoader(items, 3), []
-    run([given], lambda net, loader, context: seen.extend(loader))
-    torch.testing.assert_close(seen[0], next(iter(given)))
+    seen = []
+    run([DataLoader(items, 3, collate_fn=partial(default_collate))], lambda net, loader, context: seen.extend(loader))
+    torch.testing.assert_close(seen[0], next(iter(DataLoader(items, 3))))
+    assert "sample first" not in caplog.text
+    run([DataLoader(items, 3)], lambda net, loader, context: seen.extend(loader))
+    assert seen[1]["views"].shape == (3, 2, 2)
+    assert "'views' of a batch is indexed by sample first" in caplog.text
 
 
 def test_a_partition_can_set_its_epoch_without_changing_that_of_others():

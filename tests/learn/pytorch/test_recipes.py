@@ -50,10 +50,30 @@ class Annealed(nn.Linear):
 
 
 @pytest.mark.parametrize(("module", "own"), [(fedavg, None), (fedavg, train), (fedsgd, None)])
-@pytest.mark.parametrize(("numbers", "warns"), [((0, 1, 1), True), ((1.0, 0.9, 0), True), ((0.0, 0, 0.3), False)])
-def test_a_counter_in_an_attribute_gets_a_warning(module, own, numbers, warns, caplog):
+@pytest.mark.parametrize("numbers", [(0, 1, 1), (1.0, 0.9, 0), (0.0, 1, 0.3)])
+def test_a_counter_in_an_attribute_gets_a_warning(module, own, numbers, caplog):
     run(TorchModel(nn.Sequential(Annealed(*numbers)), train=own), module=module)
-    assert ("training changes the attribute '0.value'" in caplog.text) == warns
+    assert "training changes the attribute '0.value'" in caplog.text
+
+
+class Caching(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 4)
+        self.longest, self.temperature = 0, 1.0
+
+    def forward(self, x):
+        if len(x) > self.longest:
+            self.longest = len(x)
+        return super().forward(x) / self.temperature
+
+
+def test_an_attribute_that_is_computed_again_gets_no_warning(caplog):
+    def anneal_and_train(net, loader, context):
+        net.temperature = 0.9**context.round
+        train(net, loader)
+
+    run(TorchModel(Caching(), train=anneal_and_train))
+    assert "attribute" not in caplog.text
 
 
 def test_pruning_ranks_the_weights_of_its_round():
@@ -67,6 +87,19 @@ def test_pruning_ranks_the_weights_of_its_round():
         net(X)  # which updates `weight`
         prune_and_train(net, loader)
     torch.testing.assert_close(found["weight_mask"], net.weight_mask)
+
+
+def test_an_own_test_sees_the_pruned_weights_of_its_round():
+    def prune_and_train(net, loader, context):
+        prune.l1_unstructured(net, "weight", 4)
+        train(net, loader)
+
+    model = TorchModel(
+        prune.identity(nn.Linear(4, 4), "weight"),
+        train=prune_and_train,
+        evaluate=lambda net, *_: {"zeros": int((net.weight == 0).sum())},
+    )
+    assert rc.run_sync(fedavg.app(model, [DATA], test=DATA, rounds=2), engine="sim").last("zeros") == 8
 
 
 class Distilling(nn.Module):

@@ -10,7 +10,7 @@ import torch
 from torch import nn, optim
 
 import rolecall as rc
-from rolecall.architectures import allreduce, fedavg, fedsgd
+from rolecall.architectures import allreduce, fedavg, fedprox, fedsgd
 from rolecall.core.notices import forget_warnings
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import ArrayDataset, TorchModel
@@ -74,7 +74,11 @@ class CountInState(optim.SGD):
         super().step()
 
 
-@pytest.mark.parametrize("make", [matrices_and_rest, TensorInGroup, CountInState])
+def two_that_count(parameters, lr):
+    return [CountInState(parameters[:2], lr), CountInState(parameters[2:], lr)]
+
+
+@pytest.mark.parametrize("make", [matrices_and_rest, TensorInGroup, CountInState, two_that_count])
 @pytest.mark.parametrize(
     ("module", "options"),
     [(fedavg, {"rounds": 2, "epochs": 3, "keep_optimizer": True}), (fedsgd, {"rounds": 6}), (allreduce, {"rounds": 6})],
@@ -85,16 +89,41 @@ def test_kept_state_gives_the_steps_of_plain_torch(net, make, module, options):
 
 
 def test_several_optimizers_add_the_proximal_term_once(net):
-    from rolecall.architectures import fedprox
-
     history = run(TorchModel(net, optimizer=matrices_and_rest), fedprox, epochs=3, keep_optimizer=True, mu=2.0)
     torch.testing.assert_close(history.final.torch(), dict(train_plainly(net, matrices_and_rest, 6, 0.1, mu=2.0)))
+
+
+@pytest.mark.parametrize("is_automatic", [True, False])
+def test_lightning_steps_several_optimizers(net, is_automatic):
+    from pytorch_lightning import LightningModule
+
+    class Lit(LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net, self.automatic_optimization = net, is_automatic
+
+        def training_step(self, batch, index):
+            loss = nn.functional.cross_entropy(self.net(batch[0]), batch[1])
+            if not is_automatic:
+                self.zero_grad()
+                self.manual_backward(loss)
+                first, second = self.optimizers()
+                first.step()
+                second.step()
+            return loss
+
+    model = TorchModel(Lit(), optimizer=matrices_and_rest, evaluate=lambda *_: 0.0)
+    found = run(model, epochs=3, keep_optimizer=True).final.torch()
+    torch.testing.assert_close([*found.values()], [*train_plainly(net, matrices_and_rest, 6, 0.1).values()])
 
 
 class Wrapper:
     def __init__(self, parameters, lr):
         self.inner = optim.Adam(parameters, lr)
         self.step, self.zero_grad, self.load_state_dict = self.inner.step, self.inner.zero_grad, print
+
+    def get_last_lr(self):
+        return [self.inner.defaults["lr"]]
 
     def state_dict(self):
         return {"inner": self.inner.state_dict()}
@@ -155,6 +184,7 @@ def test_a_scheduler_in_train_gets_a_warning_where_a_round_is_a_step(net, module
     [
         (lambda parameters, lr: optim.Adam(parameters, 1e-3), {"lr": 0.5}, True),
         (lambda parameters, lr: optim.Adam(parameters, 1e-3), {}, False),
+        (lambda parameters, lr: optim.Adam(parameters, min(lr, 0.01)), {"lr": 0.005}, False),
         (lambda p, lr: optim.Adam([{"params": p[:2], "lr": 1e-3}, {"params": p[2:]}], lr), {"lr": 0.5}, False),
     ],
 )

@@ -117,7 +117,7 @@ class ItemDataset:
     def warn_of_other_length(self) -> None:
         """Warn if the user's dataset has grown or shrunk, which the indices do not follow."""
         if self._length is not None and (length := len(self._items)) != self._length:
-            problem = f"its length has changed from {self._length} to {length}, and clients keep their first samples"
+            problem = f"its length has changed from {self._length} to {length}, but clients keep their indices"
             warn_once(f"dataset {self.name!r}: {problem}. Make your own DataLoader in train=.", f"length {self.name}")
 
     def resolve_indices(self) -> tuple[Any, Indices]:
@@ -153,17 +153,6 @@ class ItemDataset:
             problem = f"dataset {self.name!r}: items of different sizes cannot make a batch"
             cure = "Give a DataLoader with a collate_fn that pads them, or with batch_size=1, also as test="
             raise CallerError(f"{problem}. {cure}.") from error
-
-    def batch_like_loader(self, rows: list[Any]) -> Any:
-        """Collate items for a user's loop, which expects the nested columns of dicts as its `DataLoader` made them."""
-        from torch.utils.data import default_collate
-
-        batch = self.batch(rows)
-        for name, first in rows[0].items() if self.loading and isinstance(rows[0], Mapping) else ():
-            if isinstance(first, Mapping) or (isinstance(first, list | tuple) and first and _is_numbers(first)):
-                with suppress(TypeError, RuntimeError, KeyError):  # they differ in size, or are no numbers
-                    batch[name] = default_collate([row[name] for row in rows])
-        return batch
 
     def _parted(self, found: Any) -> tuple[Any, Any]:
         """Return a batch as samples and labels."""
@@ -272,9 +261,6 @@ class ItemDataset:
             return stored
         if class_labels(self._known_labels) is None and (stored := _labels(self._items)) is not None:
             return stored[self._indices]  # the transform makes other targets of classes, such as smoothed vectors
-        if (count := len(self._known_labels)) != len(self):
-            problem = f"its collate_fn gives {count} labels for {len(self)} items, and a partition needs one each"
-            raise CallerError(f"dataset {self.name!r}: {problem}. Give the dataset `targets`.")
         return self._known_labels
 
     @cached_property
@@ -306,11 +292,17 @@ class ItemDataset:
         """Read labels in the order of the items, which a collate function may change, as by sorting them by length."""
         import torch
 
+        def read_one(row: Any) -> Any:
+            with suppress(Exception):  # the function drops this item, or needs several
+                return self._parted(self.batch([row]))[1].reshape(-1, *labels.shape[1:])[0]
+
         rows = fetch(at)
         stored, labels = [*map(find_class, rows)], self._parted(self.batch(rows))[1]
-        if getattr(labels, "ndim", 0) == 1 and labels.tolist() != stored:
-            with suppress(Exception):  # it needs several items
-                labels = torch.cat([self._parted(self.batch([row]))[1].reshape(1) for row in fetch(at)])
+        classes = class_labels(labels) if isinstance(labels, torch.Tensor) and labels.ndim < 3 else None
+        if classes is not None and classes.tolist() != stored:
+            singles = [*map(read_one, fetch(at))]  # read again, since the function may have changed the items
+            if any(each is not None for each in singles):
+                labels = torch.stack([labels[0] if each is None else each for each in singles])
         return None, labels
 
 

@@ -127,7 +127,7 @@ class Batching:
             return {"join_lone": self._joins_lone(data, batch_size)}
         data.warn_of_other_length()
         if data.loading.get("worker_init_fn") and data.loading.get("num_workers") and True not in self.settings[1]:
-            cure = "Do its work in the dataset, or give train="
+            cure = "If it does more than set seeds, do that in the dataset, or give train="
             warn_once(f"dataset {data.name!r}: the built-in loop has no workers, and calls no worker_init_fn. {cure}.")
         window = data.window if data.loading.get("shuffle", True) else 1
         if data.loading.get("drop_last"):
@@ -267,7 +267,7 @@ class Batching:
         """Return the result of a trial with a copy of the module and a few samples, or raise its first error.
 
         Samples of different sizes, and modules that are written for one at a time, work only in smaller batches.
-        Others need the size that they are trained with.
+        Others need the batch size of their `DataLoader`.
         """
 
         def attempt(count: int) -> T:

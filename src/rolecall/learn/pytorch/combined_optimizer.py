@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch.optim import Optimizer
 
 from rolecall.core.errors import ConfigError
+
+_PART: Final = "part "
 
 
 class CombinedOptimizer(Optimizer):
@@ -25,14 +27,26 @@ class CombinedOptimizer(Optimizer):
             raise ConfigError("optimizer", "a parameter is in more than one optimizer", hint="Give each to only one")
         super().__init__(groups, {})
         self.parts = parts
-        for part in parts:
+        for number, part in enumerate(parts):
             self.state.update(part.state)
+            self._put_aside(number)
         self._share_with_parts()
 
     def _share_with_parts(self) -> None:
         groups = iter(self.param_groups)
         for part in self.parts:
             part.state, part.param_groups = self.state, [next(groups) for _ in part.param_groups]
+
+    def _put_aside(self, number: int) -> None:
+        """Rename the state that belongs to no parameter, such as a count of steps, since each part has its own."""
+        state: dict[Any, Any] = self.state
+        for key in [key for key in state if isinstance(key, str) and not key.startswith(_PART)]:
+            state[f"{_PART}{number} {key}"] = state.pop(key)
+
+    def _bring_back(self, number: int) -> None:
+        state: dict[Any, Any] = self.state
+        for key in [key for key in state if isinstance(key, str) and key.startswith(f"{_PART}{number} ")]:
+            state[key.split(" ", 2)[2]] = state.pop(key)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         super().load_state_dict(state_dict)
@@ -41,8 +55,10 @@ class CombinedOptimizer(Optimizer):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        for part in self.parts:
+        for number, part in enumerate(self.parts):
+            self._bring_back(number)
             part.step()
+            self._put_aside(number)
         return loss
 
 

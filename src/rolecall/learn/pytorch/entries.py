@@ -121,9 +121,15 @@ def _find_frozen_layers(module: nn.Module) -> tuple[list[str], list[str]]:
     if not any(layer.training for layer in computing):
         return [], []
     norms = (name for name, layer in layers.items() if isinstance(layer, NormBase) and layer.running_mean is not None)
-    idle = (name for name, layer in layers.items() if isinstance(layer, nn.Dropout) and layer.p and not layer.training)
-    dropouts = [name for name in idle if "." in name and _is_frozen(layers, name.partition(".")[0])]
+    idle = (name for name, layer in layers.items() if _has_dropout(layer) and not layer.training)
+    children = {name: [each.requires_grad for each in child.parameters()] for name, child in module.named_children()}
+    dropouts = [name for name in idle if (flags := children.get(name.partition(".")[0])) and not any(flags)]
     return [name for name in norms if not layers[name].training and _is_frozen(layers, name)], dropouts
+
+
+def _has_dropout(layer: nn.Module) -> bool:
+    rate = vars(layer).get("p" if "Dropout" in type(layer).__name__ else "dropout")  # as attention and LSTM call it
+    return isinstance(rate, float) and rate > 0
 
 
 def _is_frozen(layers: dict[str, nn.Module], name: str) -> bool:

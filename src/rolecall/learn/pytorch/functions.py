@@ -64,6 +64,7 @@ def measured_by(
     It returns a dict of numbers, one number (the loss), two (loss and accuracy), or None. Raises `CallerError` for
     anything else.
     """
+    _update_pruned_weights(module)
     found = function(module, loader, context)
     if found is None:
         return {}
@@ -94,7 +95,6 @@ def trained_by(
     before = None if is_as_loaded else {name: parameter.detach().clone() for name, parameter in trained.items()}
     if not is_lightning_module(module):  # `Trainer.fit` leaves a layer in evaluation mode, such as a frozen backbone
         set_training_mode(lent, steering.minimization)
-    _update_pruned_weights(lent)
     with steering.of_any_optimizer():
         found = measured_by("train", function, module, loader, context)
     unstepped = [name for name in trained if not steering.has_stepped(name)]
@@ -112,12 +112,12 @@ def trained_by(
     return found
 
 
-def _update_pruned_weights(lent: WorkingCopy) -> None:
-    """Compute each pruned `weight` from the values just loaded: further pruning ranks it before any forward pass."""
+def _update_pruned_weights(module: nn.Module) -> None:
+    """Compute each pruned `weight` from the values just loaded: a function may read it before any forward pass."""
     if (prune := sys.modules.get("torch.nn.utils.prune")) is None:
         return
     with torch.no_grad():
-        for layer in lent.list_layers():
+        for layer in module.modules():
             for hook in list_forward_hooks(layer):
                 if isinstance(hook, prune.BasePruningMethod):
                     hook(layer, ())

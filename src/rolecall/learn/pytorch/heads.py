@@ -131,14 +131,14 @@ class HeadWatch:
         return features.flatten(1)
 
     def _find_mask(self, inputs: Inputs, targets: Any) -> torch.Tensor | None:
-        """Return which positions count: those of the `attention_mask`, or else those that have a label."""
+        """Return which positions count: those of the `attention_mask`, or else all up to the last label."""
         if isinstance(inputs, tuple):
             inputs = dict(zip(signature_of(self._module.forward).parameters, inputs, strict=False))
         mask = inputs.get("attention_mask") if isinstance(inputs, Mapping) and not is_seq2seq(self._module) else None
         if isinstance(mask, torch.Tensor):
             return mask
         has_labels = isinstance(targets, torch.Tensor) and targets.ndim == 2 and targets.dtype == torch.int64
-        return targets != -100 if has_labels else None
+        return (targets != -100).flip(1).cumsum(1).flip(1) > 0 if has_labels else None  # prompts have -100 too
 
 
 def _list_nodes(outputs: Any) -> list[Any]:

@@ -9,6 +9,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
+from rolecall.learn.pytorch.combined_optimizer import make_combined
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed
 from rolecall.learn.pytorch.schedules import ResumedSchedule
 
@@ -54,7 +55,10 @@ class Optimization:
     def _configure(self) -> Any:
         """Make the optimizers, and find out whether their schedule is as long as the `Trainer`'s one round."""
         if self._replacement is not None:
-            optimizer = self._replacement([*self._module.parameters()], self._lr)
+            make: Any = self._replacement
+            if not self._module.automatic_optimization and getattr(make, "func", None) is make_combined:
+                make = make.args[0]  # its `training_step` steps each by itself
+            optimizer = make([*self._module.parameters()], self._lr)
             return optimizer.to_torch() if isinstance(optimizer, SGD) else optimizer
         trainer = self._module.trainer
         self._module.trainer = None

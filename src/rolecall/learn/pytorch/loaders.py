@@ -7,8 +7,8 @@ given, so all that rolecall adds (the order, cancellation) is in the sampler.
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Sequence
-from functools import cached_property
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, Final, Self, cast
 from weakref import WeakKeyDictionary
@@ -54,7 +54,7 @@ def make_loader(
     options: dict[str, Any] = {}
     if isinstance(data, ItemDataset):
         options = {name: value for name, value in data.loading.items() if name not in ("batch_size", "shuffle")}
-        options["collate_fn"] = data.collate or data.batch_like_loader
+        options["collate_fn"] = data.collate or partial(_collate_for_function, data)
         dataset = _user_dataset(data if chosen is None else data.subset(chosen))
         guard_reads(dataset)
         guard_reads(data.items)
@@ -69,6 +69,16 @@ def make_loader(
     if last > batch_size or any(size != batch_size for size in full):
         vars(loader)["batch_sampler"] = _UnevenBatches(sampler, batch_size, False)  # torch refuses the assignment
     return loader
+
+
+def _collate_for_function(data: ItemDataset, rows: list[Any]) -> Any:
+    """Collate items; warn where a loop that was written for the user's `DataLoader` would misread the batch."""
+    for name, value in rows[0].items() if data.loading and isinstance(rows[0], Mapping) else ():
+        if isinstance(value, Mapping) or (isinstance(value, list | tuple) and value and torch.is_tensor(value[0])):
+            problem = f"the column {name!r} of a batch is indexed by sample first, unlike in your DataLoader"
+            cure = "For torch's layout, give the loader collate_fn=functools.partial(default_collate)"
+            warn_once(f"dataset {data.name!r}: {problem}. {cure}.")
+    return data.batch(rows)
 
 
 def warn_of_other_epochs(loader: DataLoader[Any], epochs: int, steps: int) -> None:
@@ -210,7 +220,7 @@ class ClientSubset(Subset[Any]):
     """A client's partition, with the attributes of the whole data set, such as `classes`, and its own `targets`.
 
     An attribute that is assigned, such as `transform`, is set on a shallow copy: other clients share the data set.
-    Methods such as `set_epoch` act on that copy too.
+    `set_epoch` acts on that copy too.
     """
 
     def __init__(self, data: ItemDataset) -> None:
@@ -220,7 +230,7 @@ class ClientSubset(Subset[Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # copies look for such names before they have `_data`
             raise AttributeError(name)
-        if name.startswith("set_") and hasattr(self.dataset, name):
+        if name == "set_epoch" and hasattr(self.dataset, name):
             self.dataset = copy.copy(self.dataset)
             return getattr(self.dataset, name)
         return self._data.attribute(name)

@@ -526,7 +526,7 @@ class TorchModel:
                 )
                 minimization.start(keeps_modes=is_lightning_module(module))
             yield lent, Steering(module, minimization, control)
-            lent.warn_of_counters(self._module)
+            lent.warn_of_counters(self._module, self._train)
         if isinstance(objective, ObjectiveCall):
             objective.is_applied = True
 

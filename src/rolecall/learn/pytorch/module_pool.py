@@ -30,7 +30,7 @@ from rolecall.learn.pytorch.frozen_weights import CURE, FrozenWeights, compute_c
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.reading import Inputs, run_trial
 from rolecall.learn.pytorch.residence import copy_values
-from rolecall.learn.pytorch.shared_state import is_users_class
+from rolecall.learn.pytorch.shared_state import is_accumulated
 
 logger = logging.getLogger(__name__)
 
@@ -113,12 +113,12 @@ class ModulePool:
             if len(values) != len(self._changing):  # what is frozen is to be other than everywhere
                 module = duplicate(self._module)
                 module.load_state_dict(values.torch(), strict=False)
-                with self._watch_norms(module.to(device)):
+                with self._watch_modes(module.to(device)):
                     yield WorkingCopy(module, self._entries, device)
             elif (may_write or not reuse) and self._may_seal(values, device):
                 lent = self._take_sealed()
                 lent.load(values)
-                with self._watch_norms(lent.module):
+                with self._watch_modes(lent.module):
                     yield lent
                 if lent.seal is not None:
                     lent.loaded = NO_TENSORS
@@ -128,7 +128,7 @@ class ModulePool:
                 with self.frozen.watch(self._module, device, is_trial=False) as (module, changed):
                     lent = WorkingCopy(module, self._entries, device)
                     lent.load(values)
-                    with self._watch_norms(module):
+                    with self._watch_modes(module):
                         yield lent
                 lent.require_frozen(changed)
             else:
@@ -141,7 +141,7 @@ class ModulePool:
                         module = self.frozen.copy_module(self._module, device)
                         lent = WorkingCopy(module, self._entries, device, is_reused=reuse)
                     lent.load(values)
-                    with self._watch_norms(lent.module):
+                    with self._watch_modes(lent.module):
                         yield lent
                 lent.require_frozen(None)
                 if reuse and lent.reset():
@@ -163,7 +163,7 @@ class ModulePool:
         lent.make_seal()
         return lent
 
-    def _watch_norms(self, module: nn.Module) -> AbstractContextManager[None]:
+    def _watch_modes(self, module: nn.Module) -> AbstractContextManager[None]:
         norms, dropouts = self._entries.frozen_norms, self._entries.frozen_dropouts
         return _warn_of_lost_modes(module, norms, dropouts) if norms or dropouts else nullcontext()
 
@@ -189,7 +189,7 @@ def _warn_of_lost_modes(module: nn.Module, norms: Sequence[str], dropouts: Seque
     active = (name for name, layer in module.named_modules() if name in dropouts and layer.training)
     if dropouts and (name := next(active, "").partition(".")[0]):
         problem = f"{name!r} was given frozen and in evaluation mode, but training switches its dropout on"
-        warn_once(f"{type(module).__name__}: {problem}. Override the module's train() to call its eval().")
+        warn_once(f"{type(module).__name__}: {problem}. Override train() to call self.{name}.eval().")
 
 
 class WorkingCopy:
@@ -241,21 +241,17 @@ class WorkingCopy:
         problem = f"{name!r} was created during training, so it is neither trained nor sent"
         warn_once(f"{type(self.module).__name__}: {problem}. Run the module once on a sample before you pass it.")
 
-    def warn_of_counters(self, template: nn.Module) -> None:
-        """Warn if training has changed a number in an attribute of a user's layer, which the next copy lacks.
-
-        A float that begins at 0 is usually a value for the log.
-        """
+    def warn_of_counters(self, template: nn.Module, train: object) -> None:
+        """Warn if the module or its function `train` has counted in a plain attribute, which the next copy lacks."""
         if self._is_as_indexed():
             return
         originals = dict(template.named_modules())
         for prefix, layer in self.module.named_modules():
             for name, first in vars(originals.get(prefix, layer)).items():
-                is_number = type(first) is int or (type(first) is float and abs(first) > 0)
-                now = vars(layer).get(name)
-                if is_number and type(now) in (int, float) and now != first and is_users_class(type(layer)):
+                is_changed = type(first) in (int, float) and vars(layer).get(name, first) is not first
+                if is_changed and is_accumulated(name, template, train):
                     problem = f"training changes the attribute {f'{prefix}.{name}'.lstrip('.')!r}"
-                    cure = "To keep it, make it a tensor with register_buffer"
+                    cure = "If it should last, make it a tensor with register_buffer"
                     warn_once(f"{type(template).__name__}: {problem}, which is {first} again in each round. {cure}.")
                     return
 

@@ -125,10 +125,10 @@ def optimizer_factory(
 _NAMED: dict[str, OptimizerFactory] = {"sgd": SGD, "adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
 
 
-def _probe_rates(make: OptimizerFactory, parameters: list[nn.Parameter]) -> list[tuple[Any, Any]]:
-    """Return for each group of parameters its rate, before any scheduler, and its rate for twice the `lr`."""
+def _probe_rates(make: OptimizerFactory, parameters: list[nn.Parameter], small: float) -> list[tuple[Any, Any]]:
+    """Return the rates of each group of parameters, before any scheduler, for an `lr` of `small` and of 0.5."""
     try:
-        made = (cast(Any, make(parameters.copy(), lr)) for lr in (0.25, 0.5))
+        made = (cast(Any, make(parameters.copy(), lr)) for lr in (small, 0.5))
         low, high = ([group.get("initial_lr", group["lr"]) for group in each.param_groups] for each in made)
     except Exception:  # it has no groups, or the step itself will report the error
         return []
@@ -137,12 +137,12 @@ def _probe_rates(make: OptimizerFactory, parameters: list[nn.Parameter]) -> list
 
 def follows_rate(make: OptimizerFactory, parameters: list[nn.Parameter]) -> bool:
     """Return whether the rate of each group of parameters doubles with the one given; True if there are no groups."""
-    return all(one is not None and 2 * one == other for one, other in _probe_rates(make, parameters))
+    return all(one is not None and 2 * one == other for one, other in _probe_rates(make, parameters, 0.25))
 
 
 def ignores_rate(make: OptimizerFactory, parameters: list[nn.Parameter]) -> bool:
     """Return whether a user's function makes groups of parameters, and none depends on the rate given."""
-    rates = [] if isinstance(getattr(make, "func", make), type) else _probe_rates(make, parameters)
+    rates = [] if isinstance(getattr(make, "func", make), type) else _probe_rates(make, parameters, 1e-8)
     return bool(rates) and all(one == other for one, other in rates)
 
 
@@ -173,7 +173,7 @@ def check_optimizer(make: OptimizerFactory, parameters: list[nn.Parameter]) -> O
         raise ConfigError("optimizer", str(error), hint=hint) from error
     are_several = isinstance(optimizer, list | tuple) and bool(optimizer)
     for part in optimizer if are_several else [optimizer]:
-        if not hasattr(part, "step") or hasattr(part, "get_last_lr"):
+        if not hasattr(part, "step") or isinstance(part, torch.optim.lr_scheduler.LRScheduler):
             problem = f"the function returned a {type(part).__name__}"
             raise ConfigError("optimizer", problem, hint=f"Return an optimizer, or a list of them. {_USE_LR}")
         require_plain_steps(part)

@@ -14,10 +14,10 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice, takewhile
-from types import FunctionType, MethodType, ModuleType
-from typing import Any, Final, Literal, TypeAlias
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final, Literal, TypeAlias, TypeGuard
 
 import numpy as np
 import torch
@@ -80,16 +80,26 @@ def find_shared_state(*roots: object, only_writes: bool = False) -> str | None:
     return None
 
 
-def is_users_class(kind: type) -> bool:
-    """Return whether a class has a method that is neither rolecall's nor that of an installed package."""
-    return any(map(_is_users, vars(kind).values()))
+def is_accumulated(attribute: str, module: nn.Module, function: object) -> bool:
+    """Return whether a user's method in a module, or `function`, computes an attribute from its earlier value."""
+    classes = {base for layer in module.modules() for base in type(layer).__mro__}
+    members = [function, *(member for base in classes for member in vars(base).values())]
+    return any(attribute in _list_accumulated(each.__code__) for each in members if _is_users(each))
+
+
+@lru_cache(maxsize=256)
+def _list_accumulated(own: CodeType) -> frozenset[str]:
+    """Return the attributes that one line both reads and assigns, as `self.step += 1` does."""
+    steps = [(step, _start(step)[0]) for code in list_codes(own) for step in dis.get_instructions(code)]
+    read = {(step.argval, line) for step, line in steps if step.opname == "LOAD_ATTR"}
+    return frozenset(step.argval for step, line in steps if step.opname == "STORE_ATTR" and (step.argval, line) in read)
 
 
 def _is_method(name: str, member: object) -> bool:
     return isinstance(member, FunctionType | staticmethod | classmethod) and not name.endswith("init__")
 
 
-def _is_users(function: object) -> bool:
+def _is_users(function: object) -> TypeGuard[FunctionType]:
     if not isinstance(function, FunctionType) or is_packaged(function):
         return False
     file = function.__code__.co_filename

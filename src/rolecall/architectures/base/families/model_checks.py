@@ -55,4 +55,4 @@ def adapt_to_model(build: Build) -> None:
     if hasattr(build.given.get("lr"), "get_last_lr"):
         raise ConfigError("lr", "found a scheduler of torch", hint="Give a number, or a function of the round")
     if "lr" in build.given and getattr(build.model, "_ignores_lr", False):
-        warn_of_no_effect(build.name, "lr=", "the model's optimizer= sets its own rate", "Use its second argument")
+        warn_of_no_effect(build.name, "lr=", "the model's optimizer= sets its own rate", "Use `lr` in that function")
