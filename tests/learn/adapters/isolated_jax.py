@@ -205,3 +205,13 @@ def test_bfloat16_trains_as_in_optax():
         updates, state = optimizer.update(jax.grad(squared_error)(w, X, data.y), state)
         w = optax.apply_updates(w, updates)
     assert found.dtype == jax.numpy.bfloat16 and np.allclose(np.float32(found), np.float32(w), rtol=2**-6)
+
+
+def test_an_optimizer_may_compute_with_the_value_of_lr():
+    def make_optimizer(lr):
+        return optax.adamw(optax.warmup_cosine_decay_schedule(0.0, lr, 2, 10))
+
+    models = [JaxModel(np.zeros(4), squared_error, each) for each in (make_optimizer, make_optimizer(0.3))]
+    found = models[0].fit(models[0].parameters(), TARGETS, lr=0.3, epochs=3).params
+    assert found.norm() > 0.1
+    assert found.allclose(models[1].fit(models[1].parameters(), TARGETS, epochs=3).params, atol=1e-6)

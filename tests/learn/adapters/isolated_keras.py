@@ -329,3 +329,51 @@ def test_steps_that_loss_scaling_skips_in_each_round_are_reported(target, keeps,
     adapter, data = KerasModel(model), learn.ArrayDataset(X, np.full(len(X), target, np.float32))
     adapter.train(adapter.parameters(), data, keep_optimizer=keeps)
     assert ("loss scaling" in caplog.text) == warns
+
+
+def compile_sequential(*parts, optimizer=None):
+    model = keras.Sequential(list(parts))
+    model.compile(optimizer or keras.optimizers.SGD(0.02), "mse")
+    return model
+
+
+def test_a_stateful_layer_starts_each_call_without_state():
+    data = learn.ArrayDataset(X[:8, :, None].astype(np.float32), X[:8, :1].astype(np.float32))
+    model = KerasModel(compile_sequential(keras.Input((4, 1), batch_size=4), layers.SimpleRNN(1, stateful=True)))
+    params = model.parameters()
+    assert model.fit(params, data, batch_size=4).params == model.fit(params, data, batch_size=4).params
+    expected = model.export(params).evaluate(data.x, data.y, batch_size=4, verbose=0)
+    assert [model.evaluate(params, data).loss for _ in range(2)] == pytest.approx([expected] * 2)
+
+
+@pytest.mark.parametrize(("steps", "warns"), [(1, True), (12, False)])
+def test_an_average_after_each_step_gets_a_warning(steps, warns, caplog):
+    optimizer = keras.optimizers.SGD(0.02, use_ema=True, ema_momentum=0.9)
+    model = KerasModel(compile_sequential(keras.Input((4,)), layers.Dense(1), optimizer=optimizer))
+    model.train(model.parameters(), TARGETS, steps=range(steps))
+    assert ("use_ema" in caplog.text) == warns
+
+
+def test_weights_that_a_forward_pass_assigns_get_a_warning_beside_gradients(caplog):
+    model = KerasModel(compile_sequential(keras.Input((4,)), layers.SpectralNormalization(layers.Dense(1))))
+    model.gradient(model.parameters(), TARGETS)
+    assert ("assigns to trained weights" in caplog.text) == (keras.backend.backend() == "torch")
+
+
+def test_further_optimizers_get_a_warning(caplog):
+    model = make_regression()
+    model.d_optimizer = keras.optimizers.Adam()
+    KerasModel(model, copy=False)
+    assert "do not reach d_optimizer" in caplog.text
+
+
+def test_a_train_step_must_return_a_loss():
+    class Renaming(keras.Sequential):
+        def train_step(self, *arguments):
+            found = super().train_step(*arguments)
+            is_stateless = isinstance(found, tuple)
+            return ({"d_loss": found[0]["loss"]}, found[1]) if is_stateless else {"d_loss": found["loss"]}
+
+    model = KerasModel(make_regression(kind=Renaming), copy=False)
+    with pytest.raises(rc.errors.ConfigError, match="returns d_loss, but no `loss`"):
+        model.fit(model.parameters(), TARGETS)

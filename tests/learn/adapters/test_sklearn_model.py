@@ -141,3 +141,12 @@ def test_fednova_counts_no_batches_for_a_solver():
     sites = [ArrayDataset(X[:8], TARGETS.y[:8] + 1), TARGETS]
     nova, plain = (run(each, wrap(linear.Ridge()), sites, test=TARGETS).final for each in (fednova, fedavg))
     assert_close(nova.values(), plain.values())
+
+
+@pytest.mark.parametrize(("classes", "present"), [(2, 1), (3, 2)])
+def test_liblinear_learns_the_classes_of_a_client_that_lacks_one(classes, present):
+    from sklearn.svm import LinearSVC
+
+    data = ArrayDataset(X, (X[:, 0] > 0).astype(int) % present)
+    model = SklearnModel(LinearSVC(), inputs=4, classes=classes)
+    assert model.evaluate(model.fit(model.parameters(), data).params, data).accuracy > 0.9

@@ -43,6 +43,9 @@ class JaxModel(GradientAdapter):
             `loss` returns their new values as the dict `state`.
     """
 
+    _has_static_lr = False
+    """Whether the optimizer's function needs `lr` as a number, as a schedule may; each rate is then compiled."""
+
     def __init__(
         self, params: Any, loss: Callable[..., Any], optimizer: Any = None, *, state: str | tuple[str, ...] = ()
     ) -> None:
@@ -115,7 +118,11 @@ class JaxModel(GradientAdapter):
         names, _ = _split(self._names, self._state)
         tree, gradient = _unflatten(names, params), _unflatten(names, values)
         kept = [*_view_arrays(memory).values()] if memory else []
-        tree, state = _jit(_update, 1)(self._optimizer, lr, tree, gradient, kept)
+        try:
+            tree, state = _jit(_update, 2 if self._has_static_lr else 1)(self._optimizer, lr, tree, gradient, kept)
+        except _import_jax()[0].errors.ConcretizationTypeError:
+            self._has_static_lr = True
+            tree, state = _jit(_update, 2)(self._optimizer, lr, tree, gradient, kept)
         return params.replace(Tensors(_flatten(tree))), pack_optimizer(state)
 
 

@@ -60,6 +60,10 @@ class KerasModel(GradientAdapter):
         self._can_set_lr = isinstance(rate, keras.Variable)
         self.default_lr = float(str(_read([rate])[0])) if self._can_set_lr else FIXED_LR  # 0.1, not 0.10000000149
         self.clip_norm: float | None = model.optimizer.global_clipnorm
+        others = (name for name, each in vars(model).items() if isinstance(each, keras.Optimizer))
+        if other := next((name for name in others if getattr(model, name) is not model.optimizer), None):
+            problem = f"lr= and keep_optimizer= do not reach {other}; its state is never reset, and not in checkpoints"
+            warn_once(f"{type(model).__name__}: {problem}. Only the optimizer of `compile` follows them.")
         self._recipe = _describe(model) if copy else None
         self._adopt(self._rebuild(*self._recipe) if self._recipe else model)
 
@@ -97,6 +101,7 @@ class KerasModel(GradientAdapter):
         self._model, self._lock = model, threading.Lock()
         self._initial_state = _read_initial_state(model)
         self._seeds = [each for each in model.variables if each.name == "seed_generator_state"]
+        self._stateful = [each for each in _walk_layers(model) if isinstance(each, keras.layers.RNN) and each.stateful]
         if keras.backend.backend() == "jax":
             jax = sys.modules["jax"]
             self._jax_gradient = jax.jit(jax.value_and_grad(partial(_compute_stateless_loss, model), has_aux=True))
@@ -134,10 +139,12 @@ class KerasModel(GradientAdapter):
         """Return the loss and the metrics that the model was compiled with."""
         data = dataset_of(data)
         batches = [*read_test_batches(data, len(data))]
-        given: dict[str, Any] = {"x": batches[0][0], "y": batches[0][1], "batch_size": TEST_BATCH_SIZE}
+        size = self._stateful[0].states[0].shape[0] if self._stateful else TEST_BATCH_SIZE
+        given: dict[str, Any] = {"x": batches[0][0], "y": batches[0][1], "batch_size": size}
         if len(batches) > 1:  # the samples differ in size
             given = {"x": (batch for batch in batches), "steps": len(batches)}
         with self._holding(params) as model, self._seeded(0):
+            self._reset_states()
             found = model.evaluate(**given, verbose=0, return_dict=True)
         found = dict(zip(found, _read(found.values()), strict=True))
         accuracy = next((found[name] for name in _ACCURACIES if name in found), np.nan)
@@ -162,6 +169,11 @@ class KerasModel(GradientAdapter):
         with PrivateRandom(seed).drawing(once=True):  # on torch, dropout draws from the global generator
             yield
 
+    def _reset_states(self) -> None:
+        """Clear what recurrent layers remember, which may be of another client's data."""
+        for layer in self._stateful:
+            layer.reset_state()
+
     def _set_optimizer(self, lr: float, memory: Tensors | None) -> None:
         optimizer = self._model.optimizer
         _assign(optimizer.variables, choose_state(list(memory.values()) if memory else [], self._initial_state))
@@ -171,7 +183,10 @@ class KerasModel(GradientAdapter):
     def _read_params(self) -> Tensors:
         return self._params.replace(Tensors(dict(zip(self._params, _read(self._model.weights), strict=True))))
 
-    def _finalize_params(self) -> Tensors:
+    def _finalize_params(self, steps: int) -> Tensors:
+        if steps == 1 and _get_inner_optimizer(self._model).use_ema:
+            problem = "use_ema replaces the weights by their average after each step here, which slows training"
+            warn_once(f"KerasModel: {problem}. Remove it, or make many steps in each round.")
         self._model.optimizer.finalize_variable_values(self._model.trainable_weights)  # as `fit` does, for `use_ema`
         return self._read_params()
 
@@ -188,18 +203,23 @@ class KerasModel(GradientAdapter):
             found = super()._run(params, batches, lr, memory, mu, control)
             with self._holding(found.params):
                 self._set_optimizer(lr, found.memory)
-                return found._replace(params=self._finalize_params())
+                return found._replace(params=self._finalize_params(len(found.losses)))
         losses: list[tuple[float, int]] = []
         with self._holding(params) as model:
             self._set_optimizer(lr, memory)
+            self._reset_states()
             for x, y, seed in batches:
                 with self._seeded(seed):
                     model.reset_metrics()
-                    losses.append((float(model.train_on_batch(x, y, return_dict=True).get("loss", np.nan)), len(y)))
+                    logs = model.train_on_batch(x, y, return_dict=True)
+                if "loss" not in logs:
+                    problem = f"its `train_step` returns {', '.join(logs) or 'nothing'}, but no `loss`"
+                    raise ConfigError("model", problem, hint="Add that key, such as the sum of its losses")
+                losses.append((float(logs["loss"]), len(y)))
                 _clear_gradients(model)
             scale = getattr(model.optimizer, "dynamic_scale", None)
             is_lowered = scale is not None and bool(_read([scale])[0] < model.optimizer.initial_scale)
-            params, memory = self._finalize_params(), pack_optimizer(_read(model.optimizer.variables))
+            params, memory = self._finalize_params(len(losses)), pack_optimizer(_read(model.optimizer.variables))
             return AdapterRun(params, memory, losses, has_overflowed=is_lowered)
 
     def _differentiate(self, params: Tensors, batch: SeededBatch) -> Gradient:
@@ -213,7 +233,13 @@ class KerasModel(GradientAdapter):
                 (loss, state), found = self._jax_gradient(trained, [each.value for each in others], x, y)
                 _assign(others, state)
             else:
+                from rolecall.learn.pytorch.internals import count_writes  # it imports torch
+
+                before = [(each.data_ptr(), count_writes(each)) for each in trained]
                 loss = model.compute_loss(x, y, model(x, training=True))
+                if before != [(each.data_ptr(), count_writes(each)) for each in trained]:
+                    problem = "a layer such as SpectralNormalization assigns to trained weights, which is lost here"
+                    warn_once(f"KerasModel: {problem}. Use an architecture that only averages models, such as fedavg.")
                 found = sys.modules["torch"].autograd.grad(loss, trained, materialize_grads=True)
             buffers = self._read_params().only("statistics", "counter")
         values = Tensors(dict(zip(self._params.only("trained"), _read(found), strict=True)))
