@@ -337,12 +337,16 @@ def compile_sequential(*parts, optimizer=None):
     return model
 
 
-def test_a_stateful_layer_starts_each_call_without_state():
+@pytest.mark.parametrize("options", [{}, {"mu": 0.1}])
+def test_a_stateful_layer_starts_each_call_without_state(options):
     data = learn.ArrayDataset(X[:8, :, None].astype(np.float32), X[:8, :1].astype(np.float32))
-    model = KerasModel(compile_sequential(keras.Input((4, 1), batch_size=4), layers.SimpleRNN(1, stateful=True)))
+    recurrent = layers.RNN([layers.LSTMCell(3), layers.LSTMCell(1)], stateful=True)
+    own = compile_sequential(keras.Input((4, 1), batch_size=4), recurrent)
+    expected = own.evaluate(data.x, data.y, batch_size=4, verbose=0)
+    model = KerasModel(own, copy=False)
     params = model.parameters()
-    assert model.fit(params, data, batch_size=4).params == model.fit(params, data, batch_size=4).params
-    expected = model.export(params).evaluate(data.x, data.y, batch_size=4, verbose=0)
+    first, second = (model.fit(params, data, batch_size=4, **options).params for _ in range(2))
+    assert first == second
     assert [model.evaluate(params, data).loss for _ in range(2)] == pytest.approx([expected] * 2)
 
 
@@ -350,7 +354,10 @@ def test_a_stateful_layer_starts_each_call_without_state():
 def test_an_average_after_each_step_gets_a_warning(steps, warns, caplog):
     optimizer = keras.optimizers.SGD(0.02, use_ema=True, ema_momentum=0.9)
     model = KerasModel(compile_sequential(keras.Input((4,)), layers.Dense(1), optimizer=optimizer))
-    model.train(model.parameters(), TARGETS, steps=range(steps))
+    train = partial(model.train, model.parameters(), TARGETS, steps=range(steps), keep_optimizer=True)
+    memory = train().memory
+    assert "use_ema" not in caplog.text
+    train(memory=memory)
     assert ("use_ema" in caplog.text) == warns
 
 

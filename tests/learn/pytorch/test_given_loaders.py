@@ -78,6 +78,12 @@ def test_columns_and_one_hot_labels_keep_the_order_of_the_items(convert):
     assert dataset_of(DataLoader(Rows(), 4, collate_fn=collate)).y[:, -1].tolist() == [0, 1] * 6
 
 
+def test_the_targets_of_a_regression_keep_the_order_of_the_items():
+    rows = [(torch.zeros(1), at + 0.5) for at in range(4)]
+    loader = DataLoader(rows, 4, collate_fn=lambda rows: default_collate(rows[::-1]))
+    assert dataset_of(loader).y.tolist() == [0.5, 1.5, 2.5, 3.5]
+
+
 def test_a_collate_function_that_drops_items_does_not_shift_a_partition():
     loader, seen = DataLoader(Rows(), 12, collate_fn=lambda rows: sort_and_stack([r for r in rows if r[0][0] != 3])), []
     assert dataset_of(loader).y.tolist()[:9] == [0, 1] * 4 + [0]

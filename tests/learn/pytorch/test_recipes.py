@@ -70,6 +70,7 @@ class Caching(nn.Linear):
 def test_an_attribute_that_is_computed_again_gets_no_warning(caplog):
     def anneal_and_train(net, loader, context):
         net.temperature = 0.9**context.round
+        net.temperature += 0.5
         train(net, loader)
 
     run(TorchModel(Caching(), train=anneal_and_train))

@@ -120,7 +120,9 @@ class JaxModel(GradientAdapter):
         kept = [*_view_arrays(memory).values()] if memory else []
         try:
             tree, state = _jit(_update, 2 if self._has_static_lr else 1)(self._optimizer, lr, tree, gradient, kept)
-        except _import_jax()[0].errors.ConcretizationTypeError:
+        except _import_jax()[
+            0
+        ].errors.JAXTypeError:  # a traced `lr` was used as a number; other causes are raised again
             self._has_static_lr = True
             tree, state = _jit(_update, 2)(self._optimizer, lr, tree, gradient, kept)
         return params.replace(Tensors(_flatten(tree))), pack_optimizer(state)

@@ -60,8 +60,9 @@ class KerasModel(GradientAdapter):
         self._can_set_lr = isinstance(rate, keras.Variable)
         self.default_lr = float(str(_read([rate])[0])) if self._can_set_lr else FIXED_LR  # 0.1, not 0.10000000149
         self.clip_norm: float | None = model.optimizer.global_clipnorm
+        own = (model.optimizer, _get_inner_optimizer(model))
         others = (name for name, each in vars(model).items() if isinstance(each, keras.Optimizer))
-        if other := next((name for name in others if getattr(model, name) is not model.optimizer), None):
+        if other := next((name for name in others if getattr(model, name) not in own), None):
             problem = f"lr= and keep_optimizer= do not reach {other}; its state is never reset, and not in checkpoints"
             warn_once(f"{type(model).__name__}: {problem}. Only the optimizer of `compile` follows them.")
         self._recipe = _describe(model) if copy else None
@@ -101,7 +102,8 @@ class KerasModel(GradientAdapter):
         self._model, self._lock = model, threading.Lock()
         self._initial_state = _read_initial_state(model)
         self._seeds = [each for each in model.variables if each.name == "seed_generator_state"]
-        self._stateful = [each for each in _walk_layers(model) if isinstance(each, keras.layers.RNN) and each.stateful]
+        stateful = (each for each in _walk_layers(model) if isinstance(each, keras.layers.RNN) and each.stateful)
+        self._states = keras.tree.flatten([layer.states for layer in stateful])
         if keras.backend.backend() == "jax":
             jax = sys.modules["jax"]
             self._jax_gradient = jax.jit(jax.value_and_grad(partial(_compute_stateless_loss, model), has_aux=True))
@@ -139,7 +141,7 @@ class KerasModel(GradientAdapter):
         """Return the loss and the metrics that the model was compiled with."""
         data = dataset_of(data)
         batches = [*read_test_batches(data, len(data))]
-        size = self._stateful[0].states[0].shape[0] if self._stateful else TEST_BATCH_SIZE
+        size = self._states[0].shape[0] if self._states else TEST_BATCH_SIZE
         given: dict[str, Any] = {"x": batches[0][0], "y": batches[0][1], "batch_size": size}
         if len(batches) > 1:  # the samples differ in size
             given = {"x": (batch for batch in batches), "steps": len(batches)}
@@ -171,8 +173,7 @@ class KerasModel(GradientAdapter):
 
     def _reset_states(self) -> None:
         """Clear what recurrent layers remember, which may be of another client's data."""
-        for layer in self._stateful:
-            layer.reset_state()
+        _assign(self._states, (np.zeros(each.shape, np.float32) for each in self._states))
 
     def _set_optimizer(self, lr: float, memory: Tensors | None) -> None:
         optimizer = self._model.optimizer
@@ -183,10 +184,7 @@ class KerasModel(GradientAdapter):
     def _read_params(self) -> Tensors:
         return self._params.replace(Tensors(dict(zip(self._params, _read(self._model.weights), strict=True))))
 
-    def _finalize_params(self, steps: int) -> Tensors:
-        if steps == 1 and _get_inner_optimizer(self._model).use_ema:
-            problem = "use_ema replaces the weights by their average after each step here, which slows training"
-            warn_once(f"KerasModel: {problem}. Remove it, or make many steps in each round.")
+    def _finalize_params(self) -> Tensors:
         self._model.optimizer.finalize_variable_values(self._model.trainable_weights)  # as `fit` does, for `use_ema`
         return self._read_params()
 
@@ -200,10 +198,12 @@ class KerasModel(GradientAdapter):
         control: Tensors | None,
     ) -> AdapterRun:
         if mu or control is not None:
+            with self._holding(params):
+                self._reset_states()
             found = super()._run(params, batches, lr, memory, mu, control)
             with self._holding(found.params):
                 self._set_optimizer(lr, found.memory)
-                return found._replace(params=self._finalize_params(len(found.losses)))
+                return found._replace(params=self._finalize_params())
         losses: list[tuple[float, int]] = []
         with self._holding(params) as model:
             self._set_optimizer(lr, memory)
@@ -219,7 +219,10 @@ class KerasModel(GradientAdapter):
                 _clear_gradients(model)
             scale = getattr(model.optimizer, "dynamic_scale", None)
             is_lowered = scale is not None and bool(_read([scale])[0] < model.optimizer.initial_scale)
-            params, memory = self._finalize_params(len(losses)), pack_optimizer(_read(model.optimizer.variables))
+            if memory and len(losses) == 1 and _get_inner_optimizer(model).use_ema:
+                problem = "use_ema replaces the weights by their average after each step here, which slows training"
+                warn_once(f"KerasModel: {problem}. Remove it, or make many steps in each round.")
+            params, memory = self._finalize_params(), pack_optimizer(_read(model.optimizer.variables))
             return AdapterRun(params, memory, losses, has_overflowed=is_lowered)
 
     def _differentiate(self, params: Tensors, batch: SeededBatch) -> Gradient:

@@ -186,9 +186,9 @@ class SklearnModel(ModelAdapter):
         if hasattr(estimator, "partial_fit"):
             estimator.partial_fit(x, y, **({} if self._classes is None else {"classes": self._classes}))
         elif self._classes is not None and len(absent := np.setdiff1d(self._classes, y)):
-            # `fit` would drop the classes that this client lacks, so each gets a sample with next to no weight;
-            # liblinear drops those with none.
-            weights = np.r_[np.ones(len(y)), np.full(len(absent), 1e-12)]
+            # `fit` would drop the classes that this client lacks, so each gets a sample without weight.
+            is_liblinear = getattr(estimator, "solver", "liblinear") == "liblinear"  # which drops such samples too
+            weights = np.r_[np.ones(len(y)), np.full(len(absent), 1e-12 if is_liblinear else 0.0)]
             if getattr(estimator, "class_weight", None) == "balanced":  # an absent class would weigh infinitely much
                 present, counts = np.unique(y, return_counts=True)
                 estimator.class_weight = dict(zip(present, counts.mean() / counts, strict=True))

@@ -22,7 +22,7 @@ from rolecall.core.randomness import PrivateRandom, is_packaged
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels, to_numpy
 from rolecall.learn.data.hugging import is_hugging
-from rolecall.learn.data.streams import WINDOW, SampleStream, find_class
+from rolecall.learn.data.streams import WINDOW, SampleStream
 
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader
@@ -297,9 +297,8 @@ class ItemDataset:
                 return self._parted(self.batch([row]))[1].reshape(-1, *labels.shape[1:])[0]
 
         rows = fetch(at)
-        stored, labels = [*map(find_class, rows)], self._parted(self.batch(rows))[1]
-        classes = class_labels(labels) if isinstance(labels, torch.Tensor) and labels.ndim < 3 else None
-        if classes is not None and classes.tolist() != stored:
+        stored, labels = _list_labels(rows), self._parted(self.batch(rows))[1]
+        if isinstance(labels, torch.Tensor) and _as_list(to_numpy(labels)) not in (None, stored):
             singles = [*map(read_one, fetch(at))]  # read again, since the function may have changed the items
             if any(each is not None for each in singles):
                 labels = torch.stack([labels[0] if each is None else each for each in singles])
@@ -390,6 +389,19 @@ def _split(columns: dict[str, Any]) -> tuple[dict[str, Any], Any]:
     name = next((name for name in LABELS if name in columns), None)
     labels = None if name is None else columns.pop(name)
     return columns, labels
+
+
+def _list_labels(rows: list[Any]) -> list[Any] | None:
+    """Return the label of each item before it is collated; None unless that is a class or a number."""
+    with suppress(Exception):  # items may be anything that the user's collate function takes
+        labels = [to_numpy(_split(dict(row))[1] if isinstance(row, Mapping) else row[-1]) for row in rows]
+        return _as_list(np.array(labels))
+    return None
+
+
+def _as_list(labels: Array) -> list[Any] | None:
+    found = labels if labels.ndim != 2 else class_labels(labels)
+    return found.tolist() if found is not None and found.ndim == 1 else None
 
 
 def _is_numbers(part: Any) -> bool:

@@ -84,7 +84,7 @@ class SampleStream:
 
     def _watch_order(self, number: int, row: Any) -> None:
         """Warn if a sample has another class than in an earlier pass; random transforms change only its inputs."""
-        if id(self.source) in _reported or (label := find_class(row)) is None:
+        if id(self.source) in _reported or (label := _find_class(row)) is None:
             return
         if _first_labels.setdefault(self, {}).setdefault(number, label) != label:
             _reported[id(self.source)] = self.source
@@ -95,7 +95,7 @@ class SampleStream:
             )
 
 
-def find_class(row: Any) -> int | None:
+def _find_class(row: Any) -> int | None:
     """Return the label of an item if it is a single whole number."""
     if isinstance(row, Mapping):
         label = row.get("label", row.get("labels"))

@@ -35,6 +35,8 @@ from rolecall.learn.pytorch.reading import BatchReader
 _END: Final = object()
 _COPIES: Final[WeakKeyDictionary[ItemDataset, tuple[Any, dict[str, Any]]]] = WeakKeyDictionary()
 """The copy of a client's data set that has `targets`, and the attributes that it last took from the original."""
+_COLLATED: Final[set[str]] = set()
+"""The names of the data sets that a loader has been made for."""
 
 
 def make_loader(
@@ -54,7 +56,9 @@ def make_loader(
     options: dict[str, Any] = {}
     if isinstance(data, ItemDataset):
         options = {name: value for name, value in data.loading.items() if name not in ("batch_size", "shuffle")}
-        options["collate_fn"] = data.collate or partial(_collate_for_function, data)
+        may_warn = not (options.get("num_workers") and data.name in _COLLATED)  # each new worker would warn again
+        options["collate_fn"] = data.collate or (partial(_collate_for_function, data) if may_warn else data.batch)
+        _COLLATED.add(data.name)
         dataset = _user_dataset(data if chosen is None else data.subset(chosen))
         guard_reads(dataset)
         guard_reads(data.items)

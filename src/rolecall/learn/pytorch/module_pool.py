@@ -189,7 +189,7 @@ def _warn_of_lost_modes(module: nn.Module, norms: Sequence[str], dropouts: Seque
     active = (name for name, layer in module.named_modules() if name in dropouts and layer.training)
     if dropouts and (name := next(active, "").partition(".")[0]):
         problem = f"{name!r} was given frozen and in evaluation mode, but training switches its dropout on"
-        warn_once(f"{type(module).__name__}: {problem}. Override train() to call self.{name}.eval().")
+        warn_once(f"{type(module).__name__}: {problem}. Override train() to put that layer back in evaluation mode.")
 
 
 class WorkingCopy:

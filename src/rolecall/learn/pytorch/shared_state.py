@@ -81,18 +81,19 @@ def find_shared_state(*roots: object, only_writes: bool = False) -> str | None:
 
 
 def is_accumulated(attribute: str, module: nn.Module, function: object) -> bool:
-    """Return whether a user's method in a module, or `function`, computes an attribute from its earlier value."""
+    """Return whether a module's own methods and `function` compute an attribute only from its earlier value."""
     classes = {base for layer in module.modules() for base in type(layer).__mro__}
-    members = [function, *(member for base in classes for member in vars(base).values())]
-    return any(attribute in _list_accumulated(each.__code__) for each in members if _is_users(each))
+    methods = (each for base in classes for name, each in vars(base).items() if _is_method(name, each))
+    found = {pair for each in (function, *methods) if _is_users(each) for pair in _list_assigned(each.__code__)}
+    return (attribute, True) in found and (attribute, False) not in found
 
 
 @lru_cache(maxsize=256)
-def _list_accumulated(own: CodeType) -> frozenset[str]:
-    """Return the attributes that one line both reads and assigns, as `self.step += 1` does."""
+def _list_assigned(own: CodeType) -> frozenset[tuple[str, bool]]:
+    """Return the attributes that are assigned, each with whether its line also reads it, as `self.step += 1` does."""
     steps = [(step, _start(step)[0]) for code in list_codes(own) for step in dis.get_instructions(code)]
     read = {(step.argval, line) for step, line in steps if step.opname == "LOAD_ATTR"}
-    return frozenset(step.argval for step, line in steps if step.opname == "STORE_ATTR" and (step.argval, line) in read)
+    return frozenset((step.argval, (step.argval, line) in read) for step, line in steps if step.opname == "STORE_ATTR")
 
 
 def _is_method(name: str, member: object) -> bool:

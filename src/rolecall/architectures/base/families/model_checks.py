@@ -54,5 +54,5 @@ def adapt_to_model(build: Build) -> None:
         build.defaults["lr"] = lr
     if hasattr(build.given.get("lr"), "get_last_lr"):
         raise ConfigError("lr", "found a scheduler of torch", hint="Give a number, or a function of the round")
-    if "lr" in build.given and getattr(build.model, "_ignores_lr", False):
+    if "lr" in build.given and getattr(build.model, "_ignores_lr", False) is True:  # the model may be a class
         warn_of_no_effect(build.name, "lr=", "the model's optimizer= sets its own rate", "Use `lr` in that function")
