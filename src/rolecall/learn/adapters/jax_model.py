@@ -118,11 +118,10 @@ class JaxModel(GradientAdapter):
         names, _ = _split(self._names, self._state)
         tree, gradient = _unflatten(names, params), _unflatten(names, values)
         kept = [*_view_arrays(memory).values()] if memory else []
+        jax, _ = _import_jax()
         try:
             tree, state = _jit(_update, 2 if self._has_static_lr else 1)(self._optimizer, lr, tree, gradient, kept)
-        except _import_jax()[
-            0
-        ].errors.JAXTypeError:  # a traced `lr` was used as a number; other causes are raised again
+        except jax.errors.JAXTypeError:  # a traced `lr` was used as a number; other causes are raised again
             self._has_static_lr = True
             tree, state = _jit(_update, 2)(self._optimizer, lr, tree, gradient, kept)
         return params.replace(Tensors(_flatten(tree))), pack_optimizer(state)

@@ -400,6 +400,7 @@ def _list_labels(rows: list[Any]) -> list[Any] | None:
 
 
 def _as_list(labels: Array) -> list[Any] | None:
+    """Return one number or class for each sample; None for other labels, such as those of tokens."""
     found = labels if labels.ndim != 2 else class_labels(labels)
     return found.tolist() if found is not None and found.ndim == 1 else None
 

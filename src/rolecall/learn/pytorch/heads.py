@@ -83,9 +83,7 @@ class HeadWatch:
         """Return the input of the head in the forward pass that has given `outputs`."""
         features = self._inputs.get(self.find(outputs, "Give head= the layer whose input is the representation"))
         if not isinstance(features, torch.Tensor):
-            hint = (
-                "Name the output layer. If that varies, pass its input through an nn.Identity, and give that as head="
-            )
+            hint = "Name the output layer. If that varies, pass its input through an nn.Identity, and name that"
             raise ConfigError("head", f"`forward` does not call {self._head!r} for each batch", hint=hint)
         if self._head in self._repeated:
             cure = "Pass the whole representation through an nn.Identity, and give that as head="
