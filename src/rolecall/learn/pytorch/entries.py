@@ -8,12 +8,13 @@ from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import nn
+from torch.nn.utils.prune import BasePruningMethod
 
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.tensor_buffers import Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import LOCAL, NO_TENSORS
-from rolecall.learn.pytorch.internals import NormBase
+from rolecall.learn.pytorch.internals import NormBase, list_forward_hooks
 from rolecall.learn.pytorch.residence import capture
 
 Patterns: TypeAlias = str | Sequence[str]
@@ -53,6 +54,15 @@ class Entries(NamedTuple):
         """Return a copy of the module's personal layers, under their names in the memory of a client."""
         names = {name: LOCAL + name for name in self.local}
         return self.state(module, self.local).select(names) if names else NO_TENSORS
+
+    def update_pruned(self, module: nn.Module) -> None:
+        """Compute each pruned `weight` from the values just loaded: a function may read it before any forward pass."""
+        for name in [name for name in self.whole if name.endswith("_orig") and f"{name[:-4]}mask" in self.whole]:
+            layer = module.get_submodule(name.rpartition(".")[0])
+            for hook in list_forward_hooks(layer):
+                if isinstance(hook, BasePruningMethod):
+                    with torch.no_grad():
+                        hook(layer, ())
 
     def fit(self, module: nn.Module, found: Tensors) -> bool:
         """Return whether `found` has all that travels, and nothing that is no entry of the module."""

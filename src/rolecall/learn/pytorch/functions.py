@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import sys
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
@@ -17,7 +16,7 @@ from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.learn.metrics import as_number, metrics_fault
 from rolecall.learn.model import TrainingContext
-from rolecall.learn.pytorch.internals import count_writes, list_forward_hooks, name_parameters
+from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.lightning import is_lightning_module
 from rolecall.learn.pytorch.module_pool import WorkingCopy
 from rolecall.learn.pytorch.optimizers import Steering
@@ -64,7 +63,6 @@ def measured_by(
     It returns a dict of numbers, one number (the loss), two (loss and accuracy), or None. Raises `CallerError` for
     anything else.
     """
-    _update_pruned_weights(module)
     found = function(module, loader, context)
     if found is None:
         return {}
@@ -110,17 +108,6 @@ def trained_by(
     elif not steering.steps and context.lr and trained and all(count_writes(now[key]) == writes[key] for key in writes):
         _report_unchanged(steering, context, has_gradients=any(value.grad is not None for value in trained.values()))
     return found
-
-
-def _update_pruned_weights(module: nn.Module) -> None:
-    """Compute each pruned `weight` from the values just loaded: a function may read it before any forward pass."""
-    if (prune := sys.modules.get("torch.nn.utils.prune")) is None:
-        return
-    with torch.no_grad():
-        for layer in module.modules():
-            for hook in list_forward_hooks(layer):
-                if isinstance(hook, prune.BasePruningMethod):
-                    hook(layer, ())
 
 
 def _report_unchanged(steering: Steering, context: TrainingContext, *, has_gradients: bool) -> None:

@@ -549,6 +549,7 @@ class TorchModel:
         stream = self._batching.stream(data, seed, first)
         with lend() as (lent, steering):
             module = lent.module
+            self._entries.update_pruned(module)
             loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first)
             with stream.drawing(), pool_channels_last(self._channels_last):
                 found = trained_by(function, lent, loader, context, steering)
@@ -790,6 +791,7 @@ class TorchModel:
         context = TrainingContext.of(data, size, self._device_here, round=0, epochs=1, lr=0.0, seed=0)
         batches, stream = in_order(len(data), size), self._batching.stream(data, seed=0, training=False)
         with self._borrowed(params, data, may_write=True) as module, stream.drawing():
+            self._entries.update_pruned(module)
             loader = make_loader(data, module, lambda epoch: batches, batch_size=size, seed=0)
             found = measured_by("evaluate", function, module.eval(), loader, context)
         return Score(found.pop("accuracy", math.nan), found.pop("loss", math.nan), len(data), found)
