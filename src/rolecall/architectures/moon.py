@@ -46,7 +46,8 @@ class Contrastive(Objective):
         if not own.requires_grad:
             warn_once("MOON has no effect: no trained layer precedes the head. Add a hidden layer, or give head=.")
             return None
-        own, *others = (watch.flatten(each, inputs, context.targets) for each in (own, *others))
+        mask = watch.find_mask(inputs, context.targets)
+        own, *others = (watch.flatten(each, mask) for each in (own, *others))
         similarities = torch.stack([torch.cosine_similarity(own, other) for other in others])
         return -self.mu * (similarities / self.temperature).log_softmax(0)[0].mean()
 

@@ -61,8 +61,8 @@ class KerasModel(GradientAdapter):
         self.default_lr = float(str(_read([rate])[0])) if self._can_set_lr else FIXED_LR  # 0.1, not 0.10000000149
         self.clip_norm: float | None = model.optimizer.global_clipnorm
         own = (model.optimizer, _get_inner_optimizer(model))
-        others = (name for name, each in vars(model).items() if isinstance(each, keras.Optimizer))
-        if other := next((name for name in others if getattr(model, name) not in own), None):
+        others = (name for name, each in vars(model).items() if isinstance(each, keras.Optimizer) and each not in own)
+        if other := next(others, None):
             problem = f"lr= and keep_optimizer= do not reach {other}; its state is never reset, and not in checkpoints"
             warn_once(f"{type(model).__name__}: {problem}. Only the optimizer of `compile` follows them.")
         self._recipe = _describe(model) if copy else None

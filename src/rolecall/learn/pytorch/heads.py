@@ -117,10 +117,9 @@ class HeadWatch:
             for hook in (*watch._hooks.values(), watch._reset_hook):
                 hook.remove()
 
-    def flatten(self, features: torch.Tensor, inputs: Inputs, targets: Any) -> torch.Tensor:
-        """Return a row for each sample, with zeros for padding. Call `compute_input` first."""
+    def flatten(self, features: torch.Tensor, mask: torch.Tensor | None) -> torch.Tensor:
+        """Return a row for each sample, with zeros outside the `mask`. Call `compute_input` first."""
         features = features.transpose(0, 1) if self._is_time_major else features
-        mask = self._find_mask(inputs, targets)
         if mask is not None and mask.shape == features.shape[:-1]:
             features = features.masked_fill(mask[..., None] == 0, 0)
         elif mask is not None and len(mask) < len(features) == mask.numel() and not mask.all():
@@ -128,7 +127,7 @@ class HeadWatch:
             warn_once(f"MOON: the head gets a row for each token, so padding counts as samples. {cure}.")
         return features.flatten(1)
 
-    def _find_mask(self, inputs: Inputs, targets: Any) -> torch.Tensor | None:
+    def find_mask(self, inputs: Inputs, targets: Any) -> torch.Tensor | None:
         """Return which positions count: those of the `attention_mask`, or else all up to the last label."""
         if isinstance(inputs, tuple):
             inputs = dict(zip(signature_of(self._module.forward).parameters, inputs, strict=False))
