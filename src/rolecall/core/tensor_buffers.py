@@ -209,7 +209,12 @@ def name_dtype(dtype: torch.dtype) -> str:
 def _torch_source(torch: Any, name: str, value: torch.Tensor) -> tuple[str, Array]:
     dtype = name_dtype(value.dtype)
     if dtype not in DTYPES or value.layout != torch.strided:
-        raise WrongType(f"tensor {name!r}", f"a dense tensor of {', '.join(DTYPES)}", f"{dtype}, {value.layout}")
+        found = f"{dtype}, {value.layout}"
+        if value.layout != torch.strided:
+            found += ". Call to_dense(), or register a constant buffer with persistent=False"
+        elif value.is_complex():
+            found += ". Store it as torch.view_as_real(value)"
+        raise WrongType(f"tensor {name!r}", f"a dense tensor of {', '.join(DTYPES)}", found)
     if dtype == "bfloat16":
         return dtype, value.detach().cpu().contiguous().view(torch.int16).numpy().view(np.uint16)
     return dtype, value.numpy(force=True)

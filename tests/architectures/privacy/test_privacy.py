@@ -473,3 +473,36 @@ def test_what_the_builder_cannot_see_is_refused_before_any_client_trains(app, ov
     with pytest.raises(ApplicationFailed, match=problem) as raised:
         run(app(), overrides=[override])
     assert not values(raised.value.history, "trained")
+
+
+class Counting(Buffered):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("primes", torch.tensor([2**61 - 1, 2**63 - 1]))
+        self.register_buffer("pointer", torch.ones(1, dtype=torch.long))
+        self.register_buffer("usage", torch.zeros(2, dtype=torch.long))
+
+    def forward(self, x):
+        self.pointer += 1
+        self.usage += 1
+        return self.layers(x)
+
+
+def test_a_secure_sum_keeps_large_integer_constants():
+    final = run(build(3, TorchModel(Counting, seed=0), batch_size=32, secure="secagg")).final
+    assert final["primes"].tolist() == [2**61 - 1, 2**63 - 1]
+    assert final["usage"].tolist() == [final["layers.1.num_batches_tracked"]] * 2 != [0, 0]
+
+
+def test_counters_of_any_shape_that_privacy_stops_are_named(caplog):
+    run(build(3, TorchModel(Counting, exchange=["layers.*", "p*", "usage"]), batch_size=32, privacy="central(0.1)"))
+    assert "pointer, usage. " in caplog.text and "primes" not in caplog.text
+
+
+@pytest.mark.parametrize("is_excluded", [False, True])
+def test_noise_on_the_statistics_of_a_frozen_layer_gets_a_warning(is_excluded, caplog):
+    net = with_batch_norm()
+    net[1].requires_grad_(False).eval().train = lambda mode=True: None
+    model = TorchModel(net, exchange=["*weight", "*bias"] if is_excluded else None)
+    run(build(3, model, batch_size=32, privacy="central(0.1)"))
+    assert ("the statistics of the frozen layer '1' get noise" in caplog.text) != is_excluded

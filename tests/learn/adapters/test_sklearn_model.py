@@ -150,3 +150,11 @@ def test_liblinear_learns_the_classes_of_a_client_that_lacks_one(classes, presen
     data = ArrayDataset(X, (X[:, 0] > 0).astype(int) % present)
     model = SklearnModel(LinearSVC(), inputs=4, classes=classes)
     assert model.evaluate(model.fit(model.parameters(), data).params, data).accuracy > 0.9
+
+
+@pytest.mark.parametrize("kind", [linear.Ridge, linear.LogisticRegression, linear.SGDRegressor])
+def test_noise_adds_no_intercept_to_a_model_without_one(kind):
+    model = wrap(kind(fit_intercept=False))
+    data = CLASSES if is_classifier(kind()) else TARGETS
+    found = model.export(run(fedavg, model, [data] * 3, clients=3, rounds=2, privacy="central(1)").final)
+    assert found.coef_.all() and not np.any(found.intercept_)

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg, fedsgd
 from rolecall.core.notices import forget_warnings
+from rolecall.errors import WrongType
 from rolecall.learn import TorchModel
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
@@ -149,3 +150,59 @@ def test_a_secure_sum_between_peers_keeps_small_constants():
     net.register_buffer("schedule", torch.logspace(0, -12, 13))
     found = run(net, module=dpsgd, clients=4, topology="ring", secure="secagg(bits=32)")
     torch.testing.assert_close(found["schedule"], net.schedule, rtol=1e-6, atol=0)
+
+
+class Replay(torch.utils.data.Dataset):
+    def __init__(self):
+        self.rows = [DATA[at] for at in range(4)]
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, at):
+        return self.rows[at]
+
+
+@pytest.mark.parametrize("in_place", [True, False])
+def test_a_dataset_that_grows_in_training_can_be_read_whole_as_its_warning_advises(in_place, caplog):
+    lengths = []
+
+    def collect(net, loader, context):
+        if in_place:
+            loader.dataset.rows.append(DATA[0])
+        else:
+            loader.dataset.rows = [*loader.dataset.rows, DATA[0]]
+        lengths.append(len(loader.dataset))
+        train(net, DataLoader(loader.dataset, 8))
+
+    run(TorchModel(nn.Linear(4, 4), train=collect), Replay(), rounds=3)
+    assert lengths == [5, 6, 7]
+    assert "its length has changed from 4 to 5" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["samples", "num_examples"])
+@pytest.mark.parametrize("count", [24, 48, 500])
+def test_a_returned_count_that_is_not_the_weight_gets_a_warning(name, count, caplog):
+    model = TorchModel(nn.Linear(4, 4), train=lambda *given: train(*given) or {name: count})
+    run(model, epochs=2)
+    assert (f"train= returns {name!r}" in caplog.text) == (count == 500)
+
+
+@pytest.mark.parametrize("name", ["round", "epsilon", "clients"])
+def test_a_score_does_not_replace_a_metric_of_the_run(name):
+    model = TorchModel(nn.Linear(4, 4), evaluate=lambda *_: {"loss": 1.0, name: 0.25})
+    history = rc.run_sync(fedavg.app(model, [DATA] * 3, test=DATA, rounds=2), engine="sim", seed=1)
+    assert history.last(f"{name}_") == 0.25
+    assert all(record.get(name) != 0.25 for record in history.records())
+
+
+@pytest.mark.parametrize(
+    ("value", "cure"),
+    [(torch.eye(2).to_sparse(), "persistent=False"), (torch.ones(2) * 1j, "view_as_real")],
+    ids=range(2),
+)
+def test_a_buffer_that_cannot_be_sent_is_refused_with_a_cure(value, cure):
+    net = nn.Linear(4, 4)
+    net.register_buffer("table", value)
+    with pytest.raises(WrongType, match=f"'table'.*{cure}"):
+        TorchModel(net)

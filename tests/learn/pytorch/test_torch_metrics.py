@@ -8,15 +8,18 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from sklearn.metrics import f1_score, roc_auc_score
+from sklearn.metrics import balanced_accuracy_score, f1_score, roc_auc_score
 from torch import nn
 from torchmetrics import MeanMetric, MetricCollection
-from torchmetrics.classification import BinaryAUROC, MulticlassF1Score
+from torchmetrics.classification import BinaryAUROC, BinaryF1Score, BinaryRecall, BinarySpecificity, MulticlassF1Score
 from torchmetrics.regression import R2Score
+from torchmetrics.segmentation import DiceScore
+from torchmetrics.text import Perplexity
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, TorchModel
 
 CLASSES = 3
@@ -193,3 +196,100 @@ def test_a_metric_that_writes_to_its_arguments_changes_no_other(first):
     for _ in range(2):
         found = model.evaluate(model.parameters(), data).metrics
         assert (found["f1"], found["torch_f1"]) == pytest.approx((wanted, wanted))
+
+
+def own_bce(outputs, targets):
+    return nn.functional.binary_cross_entropy_with_logits(outputs.flatten(), targets.float().flatten())
+
+
+def own_cross_entropy(outputs, targets):
+    return nn.functional.cross_entropy(outputs, targets)
+
+
+def measured_in_batches(outputs, targets, metrics, loss, size=1):
+    model = TorchModel(Same, loss=loss, metrics=metrics)
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(outputs, targets), batch_size=size)
+    return model.evaluate(model.parameters(), loader).metrics
+
+
+def noisy(*shape):
+    """Return logits, and others that agree with them in part."""
+    first, second = torch.randn(2, *shape, generator=torch.Generator().manual_seed(0))
+    return first, first + second
+
+
+@pytest.mark.parametrize("loss", ["bce", own_bce])
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_batch_of_small_logits_is_not_taken_for_probabilities(loss, order):
+    logits, other = noisy(80)
+    at = (order * (logits - 0.5).abs()).argsort()
+    logits, labels = logits[at], (other[at] > 0).float()
+    metrics = {"f1": BinaryF1Score(), "auc": BinaryAUROC(), "balanced": (BinaryRecall() + BinarySpecificity()) / 2}
+    wanted = {
+        "f1": f1_score(labels, logits > 0),
+        "auc": roc_auc_score(labels, logits),
+        "balanced": balanced_accuracy_score(labels, logits > 0),
+    }
+    assert measured_in_batches(logits[:, None], labels, metrics, loss) == pytest.approx(wanted)
+
+
+def test_probabilities_beside_an_own_loss_stay_probabilities():
+    logits, other = noisy(80)
+    found = measured_in_batches(logits.sigmoid(), (other > 0).float(), {"f1": BinaryF1Score()}, own_bce)
+    assert found["f1"] == pytest.approx(f1_score(other > 0, logits > 0))
+
+
+@pytest.mark.parametrize("loss", ["cross_entropy", own_cross_entropy])
+@pytest.mark.parametrize("squash", [torch.clone, torch.softmax, torch.log_softmax])
+def test_binary_metrics_take_two_outputs(loss, squash):
+    logits, other = noisy(80, 2)
+    labels, outputs = other.argmax(1), logits if squash is torch.clone else squash(logits, 1)
+    wanted = {"f1": f1_score(labels, logits.argmax(1)), "auc": roc_auc_score(labels, logits.softmax(1)[:, 1])}
+    found = measured_in_batches(outputs, labels, {"f1": BinaryF1Score(), "auc": BinaryAUROC()}, loss)
+    assert found == pytest.approx(wanted)
+
+
+def dice(found, wanted):
+    """Return the mean over images and classes, from masks of the shape (image, class, row, column)."""
+    return float((2 * (found & wanted).sum((2, 3)) / (found.sum((2, 3)) + wanted.sum((2, 3)))).mean())
+
+
+@pytest.mark.parametrize(
+    ("loss", "squash"), [("bce", False), (own_bce, False), (nn.BCELoss(), True), (own_bce, True)], ids=range(4)
+)
+@pytest.mark.parametrize("shape", [(1, 8, 8), (3, 8, 8), (8, 8)])
+def test_dice_of_binary_masks(loss, squash, shape):
+    logits, other = noisy(6, *shape)
+    masks = [(each > 0).reshape(6, -1, 8, 8) for each in (logits, other)]
+    metrics = {"dice": DiceScore(masks[0].shape[1], average="macro")}
+    found = measured_in_batches(logits.sigmoid() if squash else logits, (other > 0).float(), metrics, loss, size=4)
+    assert found["dice"] == pytest.approx(dice(*masks))
+
+
+@pytest.mark.parametrize("loss", [None, nn.CrossEntropyLoss(ignore_index=255), own_cross_entropy], ids=range(3))
+@pytest.mark.parametrize("form", ["one-hot", "index"])
+def test_dice_of_masks_of_classes(loss, form):
+    logits, other = noisy(6, 3, 8, 8)
+    labels = other.argmax(1)
+    labels[:, 0] = getattr(loss, "ignore_index", -100)
+    masks = [nn.functional.one_hot(each.argmax(1)[:, 1:]).movedim(-1, 1) for each in (logits, other)]
+    metrics = {"dice": DiceScore(3, average="macro", input_format=form)}
+    assert measured_in_batches(logits, labels, metrics, loss, size=4)["dice"] == pytest.approx(dice(*masks))
+
+
+@pytest.mark.parametrize("loss", [None, "cross_entropy"])
+def test_perplexity_of_a_plain_language_model(loss):
+    logits, other = noisy(6, 5, 9)
+    labels = other.argmax(2)
+    labels[0, 2:] = -100
+    wanted = nn.functional.cross_entropy(logits.mT, labels).exp().item()
+    found = measured_in_batches(logits, labels, {"ppl": Perplexity()}, loss, size=4)
+    assert found["ppl"] == pytest.approx(wanted, rel=1e-5)
+
+
+@pytest.mark.parametrize("name", ["f1", "other"])
+def test_metrics_that_evaluate_leaves_out_get_a_warning(name, caplog):
+    forget_warnings()
+    model = TorchModel(Same, metrics={"f1": macro_f1}, evaluate=lambda *_: {name: 0.5})
+    model.evaluate(model.parameters(), points(9))
+    assert ("tests do not measure 'f1'" in caplog.text) == (name == "other")

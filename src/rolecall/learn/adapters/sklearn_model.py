@@ -120,7 +120,7 @@ class SklearnModel(ModelAdapter):
         if self._is_mlp:
             made.coefs_, made.intercepts_ = arrays[::2], arrays[1::2]
         else:
-            made.coef_, made.intercept_ = arrays[0], arrays[1][()]
+            made.coef_, made.intercept_ = arrays[0], arrays[1][()] if "intercept" in self._params else made.intercept_
         if "steps" in params:
             made.t_ = max(0.0, float(params["steps"])) + 1
         return made
@@ -233,6 +233,8 @@ def _read_weights(estimator: Any) -> Tensors:
         found = {f"{kind}.{at}": getattr(estimator, f"{kind}s_")[at] for at in layers for kind in ("coef", "intercept")}
     else:
         found = {"coef": estimator.coef_, "intercept": estimator.intercept_}
+        if not getattr(estimator, "fit_intercept", True):  # it has to stay 0, also with noise
+            del found["intercept"]
     weights = Tensors({name: np.asarray(value, np.float64) for name, value in found.items()})
     if "coef" in found and hasattr(estimator, "t_"):  # SGD's schedule continues from round to round
         return weights | Tensors({"steps": np.array(estimator.t_ - 1, np.int64)}, {"steps": "counter"})

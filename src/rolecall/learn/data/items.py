@@ -114,10 +114,15 @@ class ItemDataset:
         """The size of the windows within which samples are shuffled, or None to shuffle all."""
         return WINDOW if isinstance(self._items, SampleStream) else None
 
-    def warn_of_other_length(self) -> None:
-        """Warn if the user's dataset has grown or shrunk, which the indices do not follow."""
-        if self._length is not None and (length := len(self._items)) != self._length:
-            problem = f"its length has changed from {self._length} to {length}, but clients keep their indices"
+    @property
+    def is_whole(self) -> bool:
+        """Whether the indices are those of all samples that `items` had at first, in their order."""
+        return np.array_equal(self._indices, np.arange(len(self._items) if self._length is None else self._length))
+
+    def warn_of_other_length(self, view: Any = None) -> None:
+        """Warn if the user's dataset, or a shallow copy, has grown or shrunk, which the indices do not follow."""
+        if self._length is not None and (length := len(self._items if view is None else view)) != self._length:
+            problem = f"its length has changed from {self._length} to {length}, but indices and weights stay the same"
             warn_once(f"dataset {self.name!r}: {problem}. Make your own DataLoader in train=.", f"length {self.name}")
 
     def resolve_indices(self) -> tuple[Any, Indices]:
@@ -164,6 +169,7 @@ class ItemDataset:
             return tuple(samples) if isinstance(samples, list) else samples, labels
         problem = f"dataset {self.name!r}: its batches are {type(found).__name__}, not samples and labels"
         cure = "Make items[i] a pair, or a dict with a column 'labels', or give a collate function that makes one"
+        cure += f". For other objects, such as graphs, {OWN_LOOPS}"
         if isinstance(found, Sequence) and any(
             isinstance(part, list | tuple) and str in map(type, part) for part in found
         ):
@@ -478,7 +484,7 @@ def dataset_of(given: object) -> Dataset:
     """
     if isinstance(given, tuple | list) and given and all(map(_is_data, given)):
         if len(given) != 2:
-            hint = "Give one dataset for a client, or a pair (train, test)"
+            hint = "Give one dataset for a client, or a pair (train, test). Put samples such as graphs in a DataLoader"
             raise ConfigError("dataset", f"found a {type(given).__name__} of {len(given)} datasets", hint=hint)
         return _with_held_out(_convert(given[0]), _convert(given[1]))
     data = _convert(given)

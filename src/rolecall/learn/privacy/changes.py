@@ -28,9 +28,12 @@ def _find_running_statistics(spec: Spec) -> dict[str, str]:
     return found
 
 
-def list_step_counters(spec: Spec) -> list[str]:
-    """Return the scalar counters other than BatchNorm's. They are not updated, as they reveal a client's size."""
-    names = (entry.name for entry in spec if entry.part == "counter" and not entry.shape)
+def list_counters(params: Tensors) -> list[str]:
+    """Return the counters other than BatchNorm's. They are not updated, as they reveal a client's size.
+
+    Several integers that are not all zero are taken for a constant, such as a mask or a table of positions.
+    """
+    names = (name for name, values in params.only("counter").items() if values.size == 1 or not values.any())
     return [name for name in names if not name.endswith("num_batches_tracked")]
 
 
@@ -60,7 +63,11 @@ def compute_change(after: Tensors, before: Tensors, parts: tuple[Part, ...] = AV
 def apply_change(params: Tensors, change: npt.NDArray[np.float64], parts: tuple[Part, ...] = AVERAGED) -> Tensors:
     """Return `params + change`; the other parts of the model stay as they are."""
     before = params.only(*parts)
-    return params.replace(before.like(before.flat + change))
+    if (values := before.flat).dtype.kind == "f":
+        return params.replace(before.like(values + change))
+    values, moved = values.copy(), change != 0  # float64 would round a large constant, such as that of a hash
+    values[moved] = np.rint(values[moved] + change[moved])
+    return params.replace(before.like(values))
 
 
 def apply_noisy_change(params: Tensors, change: npt.NDArray[np.float64]) -> Tensors:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import gc
 import logging
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from collections.abc import Callable, Mapping, Sized
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import torch
 from torch import nn
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     Function: TypeAlias = Callable[[nn.Module, DataLoader[Any], TrainingContext], Any]
 else:
     Function = Callable[..., Any]
+
+_COUNTS: Final = ("samples", "num_examples")
 
 logger = logging.getLogger(__name__)
 
@@ -75,6 +77,10 @@ def measured_by(
     if (problem := metrics_fault(found)) is not None:
         cure = "Return a dict of numbers, (loss, accuracy), the loss alone, or None"
         raise CallerError(f"TorchModel: what the function {option}= returned: {problem}. {cure}.")
+    for name in found.keys() & _COUNTS:
+        if found[name] > context.epochs * max(len(cast(Sized, loader.dataset)), len(cast(Sized, loader.sampler))):
+            problem = f"{option}= returns {name!r}, which is only logged: a client's weight is its number of items"
+            warn_once(f"TorchModel: {problem}. Give it a dataset with one item for each sample that counts.")
     return {name: as_number(value) or 0.0 for name, value in found.items()}
 
 

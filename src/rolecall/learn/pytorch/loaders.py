@@ -164,7 +164,7 @@ def _user_dataset(data: ItemDataset) -> Any:
     items, indices = data.items, data.indices
     if isinstance(items, SampleStream):
         return _StreamSamples(data)
-    is_whole = np.array_equal(indices, np.arange(len(items)))
+    is_whole = data.is_whole
     if is_hugging(items, "Dataset"):
         return items if is_whole else items.select(indices, keep_in_memory=True)
     if type(items) is TensorDataset:
@@ -205,6 +205,7 @@ def _with_targets(data: ItemDataset) -> Any:
     changed = {name: value for name, value in vars(items).items() if taken.get(name, _END) is not value}
     vars(view).update(changed)
     taken.update(changed)
+    data.warn_of_other_length(view)
     return view
 
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
 
 import numpy as np
 import torch
-from torch import nn
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.core.tensor_buffers import Array
@@ -17,21 +15,14 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import MOST_METRICS, as_number, metrics_fault
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.internals import tree_leaves, tree_map_only
-from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, described
-from rolecall.learn.pytorch.metric_states import (
-    get_task,
-    is_summable,
-    list_states,
-    needs_bins,
-    read_states,
-    squash_scores,
-    with_states,
-)
-from rolecall.learn.pytorch.metric_values import compute_value, widen_regression
+from rolecall.learn.pytorch.losses import Criterion, described
+from rolecall.learn.pytorch.metric_inputs import MetricCopy, move_to_cpu
+from rolecall.learn.pytorch.metric_states import is_summable, list_states, read_states, with_states
+from rolecall.learn.pytorch.metric_values import compute_value
 from rolecall.learn.pytorch.reading import HALF_PRECISION
 
 _GUESSES = "#guesses"
-"""A state of ours: how many batches torchmetrics has taken for logits, and how many for probabilities."""
+"""A state of ours: how many clients' scores were taken for logits, and how many for probabilities."""
 
 
 @runtime_checkable
@@ -79,14 +70,8 @@ class Measurement:
 
     def __init__(self, metrics: Metrics, loss: Criterion) -> None:
         self._loss, self._batches = loss, list[tuple[Any, torch.Tensor]]()
-        self._objects = {name: copy.deepcopy(metric) for name, metric in accumulators(metrics).items()}
+        self._objects = {name: MetricCopy(metric) for name, metric in accumulators(metrics).items()}
         self._functions = {n: metric for n, metric in metrics.items() if not isinstance(metric, Accumulator)}
-        self._guesses = {name: np.zeros(2, np.int64) for name in self._objects}
-        for metric in self._objects.values():
-            getattr(metric, "reset", lambda: None)()  # of what the user has measured with it
-            if isinstance(metric, nn.Module):
-                metric.cpu()  # its state has to be where the batches are, and clients may have different devices
-        self._widened = {name for name, metric in self._objects.items() if widen_regression(metric)}
 
     def add(self, outputs: Any, targets: torch.Tensor, loss: Criterion | None = None) -> None:
         """Take in a batch; `loss` is the one for this batch, where that is another."""
@@ -95,52 +80,22 @@ class Measurement:
 
     @torch.no_grad()
     def _add(self, outputs: Any, targets: torch.Tensor, loss: Criterion) -> None:
-        compared = _on_cpu(loss.compared(outputs, targets))
+        compared = move_to_cpu(loss.compared(outputs, targets))
         if any(getattr(leaf, "dtype", None) == torch.float32 for leaf in tree_leaves(compared[1])):
             compared = tree_map_only(torch.Tensor, _widened, compared)  # so that outputs and targets go together
-        may_have_sequences = loss is not self._loss or getattr(compared[0], "ndim", 0) > 2
-        for name, metric in self._objects.items():
-            is_known = type(metric).__module__.startswith("torchmetrics.")
-            found, wanted = compared
-            if (task := get_task(metric)) == "Multiclass" and may_have_sequences:
-                found, wanted = _on_cpu(loss.compared_by_label(outputs, targets))
-            elif loss is not self._loss and is_known:
-                found, wanted = _on_cpu(loss.shift_for_metrics(outputs, targets))
-            if task and isinstance(found, torch.Tensor) and found.is_floating_point():
-                found = self._normalize(name, task, found, loss)
-            elif name in self._widened:
-                found, wanted = tree_map_only(torch.Tensor, torch.Tensor.double, (found, wanted))
-            if not is_known:  # it may write to them, and the targets may be a view of the data
-                found, wanted = tree_map_only(torch.Tensor, torch.Tensor.clone, (found, wanted))
-            _called(name, metric.update, found, wanted)
+        for name, each in self._objects.items():
+            batch = each.select(outputs, targets, compared, loss, is_shifted=loss is not self._loss)
+            _called(name, partial(each.update, loss), *batch)
         if self._functions:
             self._batches.append(compared)
-
-    def _normalize(self, name: str, task: str, scores: torch.Tensor, loss: Criterion) -> torch.Tensor:
-        """Convert scores that torchmetrics would saturate, or take for probabilities as all are in [0, 1]."""
-        if task == "Multiclass" and scores.ndim < 2:
-            return scores
-        is_within = bool(((scores >= 0) & (scores <= 1)).all())
-        metric, are_logits = self._objects[name], not is_within
-        if task == "Multiclass" and isinstance(loss, Classes):
-            are_logits = are_logits or bool(((scores.sum(1) - 1).abs() > 0.01).any())
-        elif type(loss) is Logits:
-            are_logits = True
-        elif task != "Multiclass" or hasattr(metric, "thresholds"):  # an argmax is the same either way
-            self._guesses[name][int(is_within)] += 1
-        if needs_bins(metric):
-            return squash_scores(scores, task, are_logits)
-        if are_logits and is_within:
-            return scores.softmax(1) if task == "Multiclass" else scores.sigmoid()
-        return scores
 
     def states(self) -> Tensors:
         """Return the states of the metrics that can be pooled, named `METRIC/STATE`."""
         found = {
             f"{name}/{key}": state
-            for name, metric in self._objects.items()
-            if is_summable(metric)
-            for key, state in {**read_states(metric), _GUESSES: self._guesses[name]}.items()
+            for name, each in self._objects.items()
+            if is_summable(each.metric)
+            for key, state in {**read_states(each.metric), _GUESSES: _count_guess(each.has_logits)}.items()
         }
         return Tensors(found) if found else NO_TENSORS
 
@@ -150,7 +105,7 @@ class Measurement:
 
     @torch.no_grad()
     def _compute(self) -> dict[str, float]:
-        found = {name: _called(name, partial(compute_value, metric)) for name, metric in self._objects.items()}
+        found = {name: _called(name, partial(compute_value, each.metric)) for name, each in self._objects.items()}
         for name, metric in self._functions.items():  # each gets its own copy, to which it may write
             outputs, targets = zip(*self._batches, strict=True)
             if targets[0] is None:
@@ -174,10 +129,8 @@ def compute_pooled(name: str, metric: Any, states: dict[str, Array]) -> dict[str
     return _to_numbers({name: _called(name, lambda: compute_value(with_states(metric, own)))})
 
 
-def _on_cpu(pair: tuple[Any, Any]) -> tuple[Any, Any]:
-    """Return outputs and targets on the processor, without what their gradients would need."""
-    outputs, targets = tree_map_only(torch.Tensor, lambda value: value.detach().cpu(), pair)
-    return outputs, targets
+def _count_guess(has_logits: bool | None) -> Array:
+    return np.array([has_logits is True, has_logits is False], np.int64)
 
 
 def _widened(value: torch.Tensor) -> torch.Tensor:

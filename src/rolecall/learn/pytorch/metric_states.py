@@ -19,7 +19,18 @@ probability would put all scores of a rare class, or of a confident model, into 
 
 
 def get_task(metric: object) -> str | None:
-    """Return "Binary", "Multiclass" or "Multilabel" for a classification metric of torchmetrics."""
+    """Return "Binary", "Multiclass" or "Multilabel" for classification metrics of torchmetrics."""
+    tasks = {*map(_get_own_task, list_operands(metric))}
+    return tasks.pop() if len(tasks) == 1 else None
+
+
+def list_operands(metric: Any) -> list[Any]:
+    """Return the metrics in a formula such as `(Recall() + Specificity()) / 2`; any other metric by itself."""
+    is_formula = type(metric).__name__ == "CompositionalMetric"
+    return [each for child in metric.children() for each in list_operands(child)] if is_formula else [metric]
+
+
+def _get_own_task(metric: object) -> str | None:
     found = re.match("Binary|Multiclass|Multilabel", type(metric).__name__)
     return found[0] if found and type(metric).__module__.startswith("torchmetrics.classification.") else None
 

@@ -704,6 +704,11 @@ class TorchModel:
 
         return ignores_rate(self._optimizer, [*self._module.parameters()])
 
+    @property
+    def _frozen_norms(self) -> list[str]:
+        """The normalization layers that were given frozen and in evaluation mode, and whose statistics are sent."""
+        return [name for name in self._entries.frozen_norms if f"{name}.running_mean" in self._entries.shared]
+
     def apply_gradient_to_part(
         self, part: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None
     ) -> Trained | None:
@@ -794,6 +799,8 @@ class TorchModel:
             self._entries.update_pruned(module)
             loader = make_loader(data, module, lambda epoch: batches, batch_size=size, seed=0)
             found = measured_by("evaluate", function, module.eval(), loader, context)
+        if function is self._test and (name := next((name for name in self._metrics if name not in found), None)):
+            warn_once(f"TorchModel: tests do not measure {name!r}, since evaluate= replaces metrics=. Return it there.")
         return Score(found.pop("accuracy", math.nan), found.pop("loss", math.nan), len(data), found)
 
     @repeatable

@@ -40,8 +40,8 @@ from rolecall.learn.privacy.changes import (
     apply_noisy_change,
     compute_change,
     freeze_buffers,
+    list_counters,
     list_fixed_buffers,
-    list_step_counters,
 )
 from rolecall.learn.privacy.keystream import KeyStream
 from rolecall.learn.privacy.summands import SummandFormat, UpdateSum
@@ -306,10 +306,13 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
             warn_once(self, None, f"{text} quantile=%g. {hint}", vote_noise, privacy.quantile)
 
     def _name_fixed_buffers(self, params: Tensors) -> None:
-        if fixed := list_fixed_buffers(params.spec) + list_step_counters(params.spec):
+        if fixed := list_fixed_buffers(params.spec) + list_counters(params):
             names = ", ".join(fixed[:3]) + (f" and {len(fixed) - 3} more" if len(fixed) > 3 else "")
             hint = "Ignore this for constants; otherwise see 'BatchNorm and other buffers' in the manual"
             self.logger.warning("with privacy=, these buffers are not updated by training: %s. %s", names, hint)
+        for name in getattr(self.model, "_frozen_norms", ())[:1]:
+            hint = "To keep them, give exchange= only the layers to train"
+            self.logger.warning("with privacy=, the statistics of the frozen layer %r get noise. %s.", name, hint)
 
     def _name_joint_hooks(self) -> None:
         """Warn of overrides through which one client could change the sum by more than the clipping bound."""

@@ -6,7 +6,7 @@ import copy
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import anyio
 import msgspec
@@ -29,6 +29,9 @@ from rolecall.learn.data.dataset import class_labels
 from rolecall.learn.data.items import AnyDataset
 from rolecall.learn.metrics import get_summable_metrics, metrics_fault, numbers, odd_metrics, pool_metrics
 from rolecall.learn.model import computation
+
+_RUN_METRICS: Final = frozenset({"round", "epsilon", "clients", "failures", "trained"})
+"""What a run logs itself; a score of such a name gets a trailing underscore."""
 
 
 class PeriodicTests(RoundHooks):
@@ -104,7 +107,8 @@ class Tester(PeriodicTests):
     async def _test_model(self, round: int, params: Tensors) -> dict[str, float]:
         """Return the metrics of a round's model on all test sets."""
         score = await self.compute(self.model.evaluate, params, self.test_data)
-        values = {**score.metrics, "round": round, **numbers(score)}
+        own = {f"{name}_" if name in _RUN_METRICS else name: value for name, value in score.metrics.items()}
+        values = {**own, "round": round, **numbers(msgspec.structs.replace(score, metrics=own))}
         test_sets: Mapping[str, Dataset] = getattr(self.test_data, "test_sets", {})
         for number, (prefix, data) in enumerate(test_sets.items()):
             score = await self.compute(self.model.evaluate, params, data) if number else score
