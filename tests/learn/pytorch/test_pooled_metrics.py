@@ -246,7 +246,15 @@ def test_a_peer_with_one_class_is_excluded_from_the_mean():
 def test_logits_between_0_and_1_are_not_taken_for_probabilities():
     x, y = [0.2, 0.3, -2, 3], [1, 1, 0, 1]
     assert pool(tm.F1Score("binary"), x, y, "bce", clients=2)[0] == {"pooled_m": 1}
-    values, problems, _ = pool(tm.F1Score("binary"), x, np.c_[y], lambda a, b: (a - b).mean(), clients=2)
+    assert pool(tm.F1Score("binary"), x, np.c_[y], lambda a, b: (a - b).mean(), clients=2)[0] == {"pooled_m": 1}
+
+
+def test_scores_that_were_read_in_two_ways_are_not_pooled():
+    net = nn.Identity()
+    net.unused = nn.Parameter(torch.zeros(1))  # so that a trial with other weights shows nothing
+    model = TorchModel(net, loss=lambda a, b: (a - b).mean(), metrics={"m": tm.F1Score("binary")})
+    parts = [ArrayDataset(np.float32([[x]]), np.array([[1]])) for x in (0.2, 3)]
+    values, problems = pool_metrics(model, [model.evaluate(model.parameters(), part) for part in parts])
     assert not values and "some batches for logits" in problems["m"]
 
 

@@ -206,8 +206,8 @@ def own_cross_entropy(outputs, targets):
     return nn.functional.cross_entropy(outputs, targets)
 
 
-def measured_in_batches(outputs, targets, metrics, loss, size=1):
-    model = TorchModel(Same, loss=loss, metrics=metrics)
+def measured_in_batches(outputs, targets, metrics, loss, size=1, squash=False):
+    model = TorchModel(nn.Sequential(Same(), nn.Sigmoid()) if squash else Same, loss=loss, metrics=metrics)
     loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(outputs, targets), batch_size=size)
     return model.evaluate(model.parameters(), loader).metrics
 
@@ -235,7 +235,7 @@ def test_a_batch_of_small_logits_is_not_taken_for_probabilities(loss, order):
 
 def test_probabilities_beside_an_own_loss_stay_probabilities():
     logits, other = noisy(80)
-    found = measured_in_batches(logits.sigmoid(), (other > 0).float(), {"f1": BinaryF1Score()}, own_bce)
+    found = measured_in_batches(logits, (other > 0).float(), {"f1": BinaryF1Score()}, own_bce, squash=True)
     assert found["f1"] == pytest.approx(f1_score(other > 0, logits > 0))
 
 
@@ -262,7 +262,7 @@ def test_dice_of_binary_masks(loss, squash, shape):
     logits, other = noisy(6, *shape)
     masks = [(each > 0).reshape(6, -1, 8, 8) for each in (logits, other)]
     metrics = {"dice": DiceScore(masks[0].shape[1], average="macro")}
-    found = measured_in_batches(logits.sigmoid() if squash else logits, (other > 0).float(), metrics, loss, size=4)
+    found = measured_in_batches(logits, (other > 0).float(), metrics, loss, size=4, squash=squash)
     assert found["dice"] == pytest.approx(dice(*masks))
 
 

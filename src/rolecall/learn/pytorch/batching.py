@@ -22,6 +22,9 @@ from rolecall.learn.pytorch.drawing import DrawPolicy, DrawStream, exclude_other
 from rolecall.learn.pytorch.heads import HeadWatch
 from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
+from rolecall.learn.pytorch.losses import Criterion, Logits
+from rolecall.learn.pytorch.measuring import Measurement, Metrics
+from rolecall.learn.pytorch.metric_inputs import probe_logits, takes_scores
 from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
 from rolecall.learn.pytorch.shared_state import find_shared_state
@@ -76,6 +79,7 @@ class Batching:
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
         self._writes_constants: bool | None = None
+        self._has_logits: bool | None = None
         self._found_head: str | None = None
         self._flops: dict[tuple[tuple[int, ...], ...], float | None] = {}
 
@@ -225,6 +229,16 @@ class Batching:
             else:
                 self._allows_channels_last = self._try(data, try_channels_last)
         return self._allows_channels_last
+
+    def prepare_metrics(self, metrics: Metrics, loss: Criterion, data: Dataset) -> Callable[[], Measurement]:
+        """Return what starts a measurement. A user's own loss does not say if outputs are logits, so a trial does."""
+        if loss.is_function and self._has_logits is None and len(data) and any(map(takes_scores, metrics.values())):
+            try:
+                self._has_logits = self._try(data, probe_logits)
+            except Exception:  # such as outputs that are no tensor
+                self._has_logits = False
+        has_logits = bool(self._has_logits) if loss.is_function else type(loss) is Logits
+        return partial(Measurement, metrics, loss, has_logits=has_logits)
 
     def count_flops(self, data: Dataset) -> float | None:
         """Return the operations of training on one sample, counted once for each shape; None if none can be counted."""

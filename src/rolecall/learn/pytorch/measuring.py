@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
 
-import numpy as np
 import torch
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
@@ -22,7 +21,7 @@ from rolecall.learn.pytorch.metric_values import compute_value
 from rolecall.learn.pytorch.reading import HALF_PRECISION
 
 _GUESSES = "#guesses"
-"""A state of ours: how many clients' scores were taken for logits, and how many for probabilities."""
+"""A state of ours: how many batches torchmetrics has taken for logits, and how many for probabilities."""
 
 
 @runtime_checkable
@@ -68,9 +67,9 @@ class Measurement:
     Functions are called once, with the outputs and targets of all batches.
     """
 
-    def __init__(self, metrics: Metrics, loss: Criterion) -> None:
+    def __init__(self, metrics: Metrics, loss: Criterion, *, has_logits: bool = False) -> None:
         self._loss, self._batches = loss, list[tuple[Any, torch.Tensor]]()
-        self._objects = {name: MetricCopy(metric) for name, metric in accumulators(metrics).items()}
+        self._objects = {name: MetricCopy(one, has_logits=has_logits) for name, one in accumulators(metrics).items()}
         self._functions = {n: metric for n, metric in metrics.items() if not isinstance(metric, Accumulator)}
 
     def add(self, outputs: Any, targets: torch.Tensor, loss: Criterion | None = None) -> None:
@@ -95,7 +94,7 @@ class Measurement:
             f"{name}/{key}": state
             for name, each in self._objects.items()
             if is_summable(each.metric)
-            for key, state in {**read_states(each.metric), _GUESSES: _count_guess(each.has_logits)}.items()
+            for key, state in {**read_states(each.metric), _GUESSES: each.guesses}.items()
         }
         return Tensors(found) if found else NO_TENSORS
 
@@ -127,10 +126,6 @@ def compute_pooled(name: str, metric: Any, states: dict[str, Array]) -> dict[str
         raise CallerError(f"torchmetrics took some batches for logits and others for probabilities. {cure}.")
     own = {key: states[key] for key in list_states(metric)}
     return _to_numbers({name: _called(name, lambda: compute_value(with_states(metric, own)))})
-
-
-def _count_guess(has_logits: bool | None) -> Array:
-    return np.array([has_logits is True, has_logits is False], np.int64)
 
 
 def _widened(value: torch.Tensor) -> torch.Tensor:

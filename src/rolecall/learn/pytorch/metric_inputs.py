@@ -5,13 +5,16 @@ from __future__ import annotations
 import copy
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
+from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.pytorch.internals import tree_map_only
 from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, scores
 from rolecall.learn.pytorch.metric_states import get_task, list_operands, needs_bins, squash_scores
 from rolecall.learn.pytorch.metric_values import widen_regression
+from rolecall.learn.pytorch.reading import Inputs, run
 
 Pair = tuple[Any, Any]
 
@@ -19,22 +22,20 @@ Pair = tuple[Any, Any]
 class MetricCopy:
     """A new copy of a user's metric object.
 
-    torchmetrics takes a batch of scores for probabilities if all are in [0, 1]. Where the loss does not say what they
-    are, a second copy measures them as logits, and replaces the first as soon as any score is outside that range.
+    torchmetrics takes a batch of scores for probabilities if all are in [0, 1]. `has_logits` says that they are not.
     """
 
-    def __init__(self, metric: Any) -> None:
+    def __init__(self, metric: Any, *, has_logits: bool) -> None:
         self.metric = copy.deepcopy(metric)
         getattr(self.metric, "reset", lambda: None)()  # of what the user has measured with it
         if isinstance(self.metric, nn.Module):
             self.metric.cpu()  # its state has to be where the batches are, and clients may have different devices
-        self.has_logits: bool | None = None
-        """What the scores so far were guessed to be; None if no guess was needed."""
-        self._as_logits: Any = None
-        self._operands = list_operands(self.metric)
+        self.guesses = np.zeros(2, np.int64)
+        """How many batches were taken for logits, and how many for probabilities."""
+        self._has_logits, self._operands = has_logits, list_operands(self.metric)
         self._task, self._is_regression = get_task(self.metric), widen_regression(self.metric)
         self._is_known = type(metric).__module__.startswith("torchmetrics.")
-        self._takes_masks = all(type(one).__module__.startswith("torchmetrics.segmentation.") for one in self._operands)
+        self._takes_masks = _takes_masks(metric)
 
     def select(self, outputs: Any, targets: Any, compared: Pair, loss: Criterion, *, is_shifted: bool) -> Pair:
         """Return a batch in the shapes that the metric takes; `compared` is what functions get."""
@@ -59,68 +60,78 @@ class MetricCopy:
         if self._is_regression:
             self.metric.update(*tree_map_only(torch.Tensor, torch.Tensor.double, (found, wanted)))
         elif self._takes_masks and _are_scores(found, wanted):
-            self._add_masks(loss, found, wanted)
+            self.metric.update(*self._make_masks(loss, found, wanted))
         elif self._task and _are_scores(found, wanted) and (self._task != "Multiclass" or found.ndim > 1):
-            self._add_scores(loss, found, wanted)
+            self.metric.update(self._normalize(loss, found, wanted), wanted)
         else:
             self.metric.update(found, wanted)
 
-    def _add_scores(self, loss: Criterion, found: torch.Tensor, wanted: torch.Tensor) -> None:
-        are_logits = True if type(loss) is Logits else None
-        if self._task == "Binary" and found.shape == (len(wanted), 2) and wanted.ndim == 1:
+    def _normalize(self, loss: Criterion, found: torch.Tensor, wanted: torch.Tensor) -> torch.Tensor:
+        """Convert scores that torchmetrics would saturate, or take for probabilities as all are in [0, 1]."""
+        if self._task == "Binary" and wanted.ndim == 1 and found.shape == (len(wanted), 2):
             are_logits = not _are_distributions(found)
             found = found[:, 1] - found[:, 0] if are_logits else found[:, 1]
         elif self._task == "Multiclass" and isinstance(loss, Classes):
             are_logits = not _are_distributions(found)
-        elif self._task == "Multiclass" and not any(hasattr(one, "thresholds") for one in self._operands):
-            are_logits = are_logits or not _are_within(found)  # an argmax is the same either way
-        for metric, as_logits in self._list_readings(found, are_logits):
-            if needs_bins(metric):  # torchmetrics would saturate large logits
-                metric.update(squash_scores(found, str(self._task), as_logits), wanted)
-            elif as_logits and _are_within(found):
-                metric.update(found.softmax(1) if self._task == "Multiclass" else found.sigmoid(), wanted)
-            else:
-                metric.update(found, wanted)
+        else:
+            are_logits = self._are_logits(found)
+        if needs_bins(self.metric):
+            return squash_scores(found, str(self._task), are_logits)
+        if are_logits and _are_within(found):
+            return found.softmax(1) if self._task == "Multiclass" else found.sigmoid()
+        return found
 
-    def _add_masks(self, loss: Criterion, found: torch.Tensor, wanted: torch.Tensor) -> None:
-        """Give a metric of segmentation a mask for each class: it would take any nonzero score for the foreground."""
-        classes = self._operands[0].num_classes
+    def _are_logits(self, found: torch.Tensor) -> bool:
+        if self._has_logits:
+            return True
+        is_within = _are_within(found)
+        if self._task != "Multiclass" or hasattr(self.metric, "thresholds"):  # an argmax is the same either way
+            self.guesses[int(is_within)] += 1
+        return not is_within
+
+    def _make_masks(self, loss: Criterion, found: torch.Tensor, wanted: torch.Tensor) -> list[torch.Tensor]:
+        """Return a mask for each class: metrics of segmentation would take any nonzero score for the foreground."""
+        classes, is_exclusive = self._operands[0].num_classes, True
         if found.numel() == wanted.numel():
             found = found[:, None] if classes in (1, 2) and found.shape[1] > classes else found
             wanted = wanted.reshape(found.shape).float()
-            has_one_class = found.shape[1] > 1 and not isinstance(loss, Logits) and _are_distributions(wanted)
-            wanted = _to_masks(wanted.argmax(1), found) if has_one_class else wanted > 0.5
+            is_exclusive = found.shape[1] > 1 and not isinstance(loss, Logits) and _are_distributions(wanted)
+            wanted = wanted.argmax(1) if is_exclusive else wanted
+        if is_exclusive:
+            wanted = _encode_one_hot(wanted, found)
+            masks = [_encode_one_hot(found.argmax(1), found) & wanted.any(1, keepdim=True), wanted]  # without 255
         else:
-            wanted, has_one_class = _to_masks(wanted, found), True
-        are_logits = True if has_one_class or type(loss) is Logits else None
-        for metric, as_logits in self._list_readings(found, are_logits):
-            if has_one_class:  # a pixel with an ignored label is in no mask
-                masks = _to_masks(found.argmax(1), found) & wanted.any(1, keepdim=True), wanted
-            else:
-                masks = found > (0 if as_logits else 0.5), wanted
-            for operand in list_operands(metric):
-                operand.input_format = "one-hot"
-            adds_background = classes == 2 and found.shape[1] == 1
-            metric.update(*((torch.cat([~one, one], 1) if adds_background else one).long() for one in masks))
+            masks = [found > (0 if self._are_logits(found) else 0.5), wanted > 0.5]
+        for operand in self._operands:
+            operand.input_format = "one-hot"
+        adds_background = classes == 2 and found.shape[1] == 1
+        return [(torch.cat([~mask, mask], 1) if adds_background else mask).long() for mask in masks]
 
-    def _list_readings(self, found: torch.Tensor, are_logits: bool | None) -> list[tuple[Any, bool]]:
-        """Return the metrics to update, each with whether it takes the scores for logits."""
-        if are_logits is not None:
-            return [(self.metric, are_logits)]
-        if not self.has_logits and _are_within(found):
-            if self.has_logits is None:
-                self.has_logits, self._as_logits = False, copy.deepcopy(self.metric)
-            return [(self.metric, False), (self._as_logits, True)]
-        if self.has_logits is False:
-            self.metric, self._as_logits = self._as_logits, None
-        self.has_logits = True
-        return [(self.metric, True)]
+
+def takes_scores(metric: object) -> bool:
+    """Return whether a metric of torchmetrics has to know if the outputs are logits or probabilities."""
+    return get_task(metric) is not None or _takes_masks(metric)
+
+
+@torch.no_grad()
+def probe_logits(module: nn.Module, inputs: Inputs) -> bool:
+    """Change the last weights, and return whether the outputs leave [0, 1], which a final sigmoid prevents."""
+    generator = torch.Generator().manual_seed(0)
+    for parameter in [each for each in module.parameters() if each.requires_grad][-2:]:
+        parameter.add_(torch.randn(parameter.shape, generator=generator, device="cpu").to(parameter), alpha=10)
+    with PrivateRandom(0).drawing(once=True):
+        found = scores(run(module.eval(), inputs))
+    return bool(((found < 0) | (found > 1)).any())
 
 
 def move_to_cpu(pair: Pair) -> Pair:
     """Return outputs and targets on the processor, without what their gradients would need."""
     outputs, targets = tree_map_only(torch.Tensor, lambda value: value.detach().cpu(), pair)
     return outputs, targets
+
+
+def _takes_masks(metric: object) -> bool:
+    return all(type(each).__module__.startswith("torchmetrics.segmentation.") for each in list_operands(metric))
 
 
 def _are_scores(found: Any, wanted: Any) -> bool:
@@ -136,7 +147,7 @@ def _are_distributions(found: torch.Tensor) -> bool:
     return _are_within(found) and bool(((found.sum(1) - 1).abs() <= 0.01).all())
 
 
-def _to_masks(labels: torch.Tensor, found: torch.Tensor) -> torch.Tensor:
+def _encode_one_hot(labels: torch.Tensor, found: torch.Tensor) -> torch.Tensor:
     """Return labels as one boolean mask for each class, in the shape of the scores."""
     classes = torch.arange(found.shape[1], device="cpu").reshape(-1, *[1] * (found.ndim - 2))
     return labels.reshape(len(found), 1, *found.shape[2:]) == classes

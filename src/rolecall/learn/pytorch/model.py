@@ -446,7 +446,7 @@ class TorchModel:
             return Trained(found.update, kept, found.steps, found.layer_steps)
         from rolecall.learn.pytorch import training
         from rolecall.learn.pytorch.layout import pool_channels_last
-        from rolecall.learn.pytorch.measuring import Measurement, accumulators
+        from rolecall.learn.pytorch.measuring import accumulators
         from rolecall.learn.pytorch.optimizers import Resumed, Stepper
         from rolecall.learn.pytorch.reading import explain_failure
 
@@ -463,7 +463,7 @@ class TorchModel:
                     self._batching.batches(data, epochs, steps, batch_size * self._technique.accumulate, seed),
                     loss=self._loss.on(context.device),
                     optimizer=Stepper(optimizer, module, parameters),
-                    measure=partial(Measurement, metrics, self._loss),
+                    measure=self._batching.prepare_metrics(metrics, self._loss, data),
                     technique=self._technique._replace(part_size=batch_size, repairs=self._batching.find_repairs(data)),
                     steering=steering if steering.is_needed else None,
                 )
@@ -760,7 +760,6 @@ class TorchModel:
     def _score(self, params: Tensors, data: Dataset, loss: Criterion) -> Score:
         """Test by the outputs of `forward`."""
         from rolecall.learn.pytorch import training
-        from rolecall.learn.pytorch.measuring import Measurement
 
         with self._borrowed(params, data) as module:
             channels_last = self._channels_last and self._batching.allows_channels_last(data)
@@ -769,7 +768,7 @@ class TorchModel:
                 data,
                 loss=loss.on(self._device_here),
                 stream=self._batching.stream(data, seed=0, training=False),
-                measurement=Measurement(self._metrics, loss),
+                measurement=self._batching.prepare_metrics(self._metrics, loss, data)(),
                 technique=self._technique._replace(channels_last=channels_last),
                 borrow=partial(self._borrowed, params, data),
             )

@@ -32,7 +32,7 @@ from rolecall.learn.pytorch.devices import Device, device_here
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.internals import has_step_hooks, tree_leaves, tree_map
 from rolecall.learn.pytorch.losses import Criterion
-from rolecall.learn.pytorch.measuring import Measurement, Metrics, accumulators
+from rolecall.learn.pytorch.measuring import Metrics, accumulators
 from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import PLAIN, ModulePool
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed, Steering, Steps
@@ -243,7 +243,7 @@ def _descend(
 
     first, model, parameters = clients[0], clients[0].model, [*module.parameters()]
     loss, metrics = model.loss.on(parameters[0].device), accumulators(model.metrics) if first.is_whole else {}
-    measurements = [Measurement(metrics, model.loss) for _ in clients if metrics]
+    measurements = [model.batching.prepare_metrics(metrics, model.loss, each.data)() for each in clients if metrics]
     totals, samples = [0.0] * len(clients), [0] * len(clients)
     module.train()
     for step, (inputs, targets) in enumerate(_steps(clients, readers)):
