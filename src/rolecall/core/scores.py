@@ -52,7 +52,8 @@ def add_prefixed(values: dict[str, float], prefix: str, scores: Mapping[str, flo
 
 def suggest_metric(name: str, known: Collection[str]) -> str:
     """Return advice for a main metric that is not among the `known` ones."""
-    advice = nearest(name, known)
+    plain = name.removeprefix("val_")  # as Lightning's names are logged
+    advice = f" Did you mean {plain!r}?" if plain != name and plain in known else nearest(name, known)
     if name.startswith("pooled_") and not any(each.startswith("pooled_") for each in known):
         advice = " Pooling needs a TorchModel with torchmetrics, and a server whose clients have held-out data."
     return f"{advice} The metrics are {', '.join(sorted(known))}".lstrip()

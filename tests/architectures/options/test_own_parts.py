@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
+import anyio
 import networkx as nx
 import numpy as np
 import pytest
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg
 from rolecall.architectures.base import ClientSelector, Trainer
 from rolecall.core.notices import forget_warnings
-from rolecall.learn import EarlyStopping, LogisticRegression, OptimizerState, weighted_mean
+from rolecall.learn import EarlyStopping, LogisticRegression, OptimizerState, Update, weighted_mean
 from rolecall.learn.codecs import Uncompressed
 from rolecall.learn.stopping import StoppingState
 
@@ -199,3 +202,84 @@ def test_what_a_graph_loses_is_reported(make_graph, text, is_changing, caplog):
     forget_warnings()
     assert train(make_graph()).distance(train(nx.cycle_graph(4))) == 0
     assert [text in message for message in caplog.messages if "topology" in message] == [True] * bool(text)
+
+
+class Echoing(Trainer):
+    @rc.task
+    async def train_with(self, params: rc.Tensors, round: int, given: rc.Tensors) -> Update:
+        return replace(await self.train(params, round), extra=given * 2)
+
+
+class Sending(fedavg.Coordinator):
+    trainers: rc.Group[Echoing] = rc.many()
+
+    async def ask(self, chosen, round, params):
+        extra = {who: rc.Tensors({"p": np.full(2, at, np.float32)}) for at, who in enumerate(chosen)}
+        replies = await self.call_round(self.trainers.only(chosen), Echoing.train_with, params, round, extra)
+        self.log(total=sum(float(update.extra["p"].sum()) for update in replies.values()))
+        return replies
+
+
+@pytest.mark.parametrize("codecs", [{}, {"upload": "half", "download": "topk(0.5)"}], ids=["plain", "codecs"])
+def test_an_own_channel_carries_further_tensors_both_ways(codecs):
+    history = run(trainer=Echoing, coordinator=Sending, **codecs)
+    assert history.last("total") == 12
+    assert history.final.allclose(run(**codecs).final)
+
+
+class Unreliable(Trainer):
+    async def fitted(self, params, step, seed):
+        if self.id.home == "client1":
+            await anyio.sleep(60)
+            if self.round == 2:
+                raise RuntimeError("down")
+        return await super().fitted(params, step, seed)
+
+
+class Direct(fedavg.Coordinator):
+    async def ask(self, chosen, round, params):
+        return await self.trainers.only(chosen).call(Trainer.train, params, round)
+
+
+class WithOwnLimits(fedavg.Coordinator):
+    async def ask(self, chosen, round, params):
+        called = self.trainers.only(chosen).within(quorum=self.quorum, deadline_s=self.deadline_s)
+        return await called.call(Trainer.train, params, round)
+
+
+def test_an_ask_that_ignores_the_deadline_or_the_quorum_gets_a_warning(caplog):
+    run(trainer=Unreliable, coordinator=WithOwnLimits, deadline_s=5)
+    assert "call_round" not in caplog.text
+    with pytest.raises(rc.errors.ApplicationFailed):
+        run(trainer=Unreliable, coordinator=Direct, deadline_s=5)
+    assert "`ask` ignores deadline_s=" in caplog.text and "`ask` ignores quorum=" in caplog.text
+
+
+def test_a_negative_variance_that_spoils_the_test_is_named(caplog):
+    nn = pytest.importorskip("torch.nn")
+    net = nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 10))
+    app = fedavg.app(net, "digits", clients=2, rounds=2, rule=lambda updates: weighted_mean(updates) * -1)
+    rc.run_sync(app, engine="sim", seed=1)
+    assert caplog.text.count("'1.running_var' is negative") == 1
+
+
+class Guarded(Trainer):
+    @rc.task(allow="nobody")
+    async def restricted(self, params: rc.Tensors, round: int) -> Update:
+        return await self.train(params, round)
+
+    @rc.task
+    async def plain(self, params: rc.Tensors, round: int) -> rc.Tensors:
+        return params
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"), [("restricted", "without allow="), ("fitted", "be a channel"), ("plain", "return an Update")]
+)
+def test_codecs_run_only_open_channels_that_return_updates(name, problem):
+    class Asking(fedavg.Coordinator):
+        async def ask(self, chosen, round, params):
+            return await self.call_round(self.trainers, SimpleNamespace(name=name), params, round)
+
+    with pytest.raises(rc.errors.ApplicationFailed, match=problem):
+        run(trainer=Guarded, coordinator=Asking, upload="half")

@@ -215,3 +215,9 @@ def test_an_optimizer_may_compute_with_the_value_of_lr():
     found = models[0].fit(models[0].parameters(), TARGETS, lr=0.3, epochs=3).params
     assert found.norm() > 0.1
     assert found.allclose(models[1].fit(models[1].parameters(), TARGETS, epochs=3).params, atol=1e-6)
+
+
+def test_a_metric_with_a_value_for_each_sample_is_named():
+    model = JaxModel(np.zeros(4, np.float32), lambda w, x, y: (squared_error(w, x, y), {"error": x @ w - y}), optax.sgd)
+    with pytest.raises(rc.errors.CallerError, match=r"metric 'error'.*mean"):
+        model.evaluate(model.parameters(), TARGETS.subset(np.arange(300) % len(TARGETS)))

@@ -384,3 +384,27 @@ def test_a_train_step_must_return_a_loss():
     model = KerasModel(make_regression(kind=Renaming), copy=False)
     with pytest.raises(rc.errors.ConfigError, match="returns d_loss, but no `loss`"):
         model.fit(model.parameters(), TARGETS)
+
+
+def make_binary():
+    model = keras.Sequential([keras.Input((4,)), layers.Dense(1, "sigmoid")])
+    metrics = [keras.metrics.AUC(), keras.metrics.AUC(curve="PR"), keras.metrics.Recall(name="recall_1")]
+    model.compile(keras.optimizers.SGD(0.1), keras.losses.BinaryCrossentropy(reduction="sum"), metrics=metrics)
+    return model
+
+
+def test_unnamed_metrics_of_a_function_have_the_same_names_for_all_clients():
+    data = learn.ArrayDataset(X, np.arange(48, dtype=np.float32) % 2)
+    parts = [data.subset(np.arange(*ends)) for ends in [(0, 10), (10, 30), (30, 48)]]
+    history = run(fedavg, make_binary, [(part, part) for part in parts], clients=3, test=None)
+    model = KerasModel(make_binary()).export(history.final)
+    wanted = np.average([model.evaluate(part.x, part.y, verbose=0)[1:] for part in parts], 0, [*map(len, parts)])
+    assert_close([history.last(f"client_{name}") for name in ("auc", "auc_1", "recall_1")], wanted)
+
+
+def test_a_loader_sets_the_batch_size_of_tests():
+    data = pytest.importorskip("torch.utils.data")
+    model, y = make_binary(), (X[:, 0] > 0).astype(np.float32)
+    adapter = KerasModel(model)
+    found = adapter.evaluate(adapter.parameters(), data.DataLoader([*zip(X, y, strict=True)], batch_size=8))
+    assert_close([found.loss], [model.evaluate(X, y, batch_size=8, verbose=0)[0]])

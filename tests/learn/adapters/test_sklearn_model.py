@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import numpy as np
 import pytest
@@ -158,3 +159,23 @@ def test_noise_adds_no_intercept_to_a_model_without_one(kind):
     data = CLASSES if is_classifier(kind()) else TARGETS
     found = model.export(run(fedavg, model, [data] * 3, clients=3, rounds=2, privacy="central(1)").final)
     assert found.coef_.all() and not np.any(found.intercept_)
+
+
+@pytest.mark.parametrize("name", ["loss", "log_loss"])
+@pytest.mark.parametrize("scorer", ["neg_log_loss", metrics.get_scorer("neg_log_loss")], ids=["name", "scorer"])
+def test_a_negated_scorer_may_not_be_named_like_a_loss(name, scorer):
+    with pytest.raises(rc.errors.ConfigError, match=f"neg_{name}"):
+        SklearnModel(linear.LogisticRegression(), inputs=4, classes=3, metrics={name: scorer})
+    SklearnModel(linear.LogisticRegression(), inputs=4, classes=3, metrics={f"neg_{name}": scorer})
+
+
+@pytest.mark.parametrize("labels", [None, [2, 1]])
+def test_values_for_each_class_stay_with_their_class_if_one_is_absent(labels):
+    fitted = linear.LogisticRegression().fit(X, CLASSES.y)
+    recall = partial(metrics.recall_score, average=None, labels=labels)
+    model = SklearnModel(fitted, inputs=4, classes=3, metrics={"recall": recall})
+    data = CLASSES.subset(np.flatnonzero((CLASSES.y != 0) & (fitted.predict(X) != 0)))
+    wanted = metrics.recall_score(data.y, fitted.predict(data.x), average=None, labels=labels or [1, 2])
+    assert_close(
+        [[*model.evaluate(model.parameters(), data).metrics.values()]], [[math.nan] * (not labels) + [*wanted]]
+    )

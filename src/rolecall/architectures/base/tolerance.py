@@ -76,9 +76,11 @@ class Tolerant(rc.Role):
     """The member whose warning has explained each mistake."""
     _last_called = 0
     _empty_rounds = 0
+    _was_patient = False
 
     def patient(self, members: rc.Group[Member]) -> rc.Group[Member]:
         """Return the members with the quorum and the deadline of a round."""
+        self._was_patient = True
         return members.within(quorum=self.quorum, deadline_s=self.deadline_s)
 
     def waiting_for(

@@ -10,7 +10,7 @@ from typing import Any, Self
 import numpy as np
 
 from rolecall.core.annotations import signature_of
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.imports import require_package
 from rolecall.core.randomness import ELEMENT_SEED
 from rolecall.core.scalars import python_number
@@ -105,6 +105,8 @@ class JaxModel(GradientAdapter):
             loss, metrics, _ = _jit(_call_loss, 2)(self._loss, False, tree, SeededBatch(x, y, start))
             start += len(y)
             for name, value in {**metrics, "loss": loss}.items():
+                if name in sums and np.shape(sums[name]) != np.shape(value):
+                    raise CallerError(f"metric {name!r}: its shape depends on the batch. Return the mean over samples.")
                 sums[name] = sums.get(name, 0) + np.asarray(value, np.float64) * len(y)
         return make_score({name: total / len(data) for name, total in sums.items()}, len(data))
 

@@ -29,7 +29,7 @@ from rolecall.learn.adapters.base import (
     read_test_batches,
 )
 from rolecall.learn.data.dataset import Dataset, to_numpy
-from rolecall.learn.data.items import dataset_of
+from rolecall.learn.data.items import dataset_of, loader_batch_size
 from rolecall.learn.model import Gradient, Score, Trained
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
@@ -141,7 +141,7 @@ class KerasModel(GradientAdapter):
         """Return the loss and the metrics that the model was compiled with."""
         data = dataset_of(data)
         batches = [*read_test_batches(data, len(data))]
-        size = self._states[0].shape[0] if self._states else TEST_BATCH_SIZE
+        size = self._states[0].shape[0] if self._states else loader_batch_size(data) or TEST_BATCH_SIZE
         given: dict[str, Any] = {"x": batches[0][0], "y": batches[0][1], "batch_size": size}
         if len(batches) > 1:  # the samples differ in size
             given = {"x": (batch for batch in batches), "steps": len(batches)}
@@ -268,6 +268,20 @@ def adopt_keras_model(model: Any) -> KerasModel:
             raise ConfigError("model", problem, hint="Give the model itself, or create its layers in the function")
         weight._is_adopted = True
     return adapter
+
+
+def reset_metric_names() -> None:
+    """Make Keras number unnamed metrics from the start, or each client's model would call its `AUC()` differently.
+
+    The public `clear_session` would also reset the user's settings, and the names of layers, which must be unique.
+    """
+    state, naming = (sys.modules.get(f"keras.src.{name}") for name in ("backend.common.global_state", "utils.naming"))
+    if state and naming and (counts := state.get_global_attribute("object_name_uids")):
+        kinds = [_import_keras().Metric]
+        for kind in kinds:
+            kinds += kind.__subclasses__()
+            if kind.__name__ not in ("Mean", "Sum"):  # operations in a graph have these names too
+                counts.pop(naming.to_snake_case(kind.__name__), None)
 
 
 def _import_keras() -> Any:

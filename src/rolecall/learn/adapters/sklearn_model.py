@@ -16,6 +16,7 @@ from rolecall.core.imports import require_package
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import ELEMENT_SEED, seed_for, taking_turns
 from rolecall.core.scalars import python_number
+from rolecall.core.scores import is_negated
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.adapters.base import FIXED_LR, ModelAdapter, make_score, read_arrays
@@ -62,8 +63,11 @@ class SklearnModel(ModelAdapter):
             raise ConfigError(name, "with average=, it cannot continue from given weights", hint="Remove average=")
         self._estimator, self._inputs, self._metrics = clone(estimator), inputs, dict(metrics or {})
         self._classes = np.arange(classes or 0) if is_classifier(estimator) else None
-        for metric in self._metrics.values():
-            _make_scorer(metric, estimator)  # fails before a run starts
+        for key, metric in self._metrics.items():
+            scorer = _make_scorer(metric, estimator)  # fails before a run starts
+            if key.endswith("loss") and not is_negated(key) and "greater_is_better=False" in repr(scorer):
+                problem = f"the scorer {key!r} is negated, but a metric of that name counts as better when it is lower"
+                raise ConfigError("SklearnModel", problem, hint=f"Name it 'neg_{key}'")
         self._is_mlp = hasattr(estimator, "hidden_layer_sizes")
         self._rate = "learning_rate_init" if self._is_mlp else "eta0"
         has_rate = getattr(estimator, "learning_rate", None) in ("constant", "invscaling", "adaptive")
@@ -162,13 +166,28 @@ class SklearnModel(ModelAdapter):
             found["accuracy"] = np.mean(estimator.predict(x) == y)
         for name, metric in self._metrics.items():
             try:
-                found[name] = _make_scorer(metric, estimator)(estimator, x, y)
+                found[name] = self._measure(_make_scorer(metric, estimator), estimator, x, y)
             except ValueError as error:
                 if self._classes is None or np.isin(self._classes, y).all():
                     raise CallerError(f"metric {name!r}: {summary_of(error)}. Check its arguments.") from error
                 warn_once(f"SklearnModel: metric {name!r} failed on test data that lacks a class, and is NaN there.")
                 found[name] = np.nan
         return make_score(found, len(y))
+
+    def _measure(self, scorer: Any, estimator: Any, x: Array, y: Array) -> Any:
+        """Return a metric; if it has a value for each class, NaN for those that scikit-learn skips as absent."""
+        found = scorer(estimator, x, y)
+        if self._classes is None or np.ndim(found) > 1 or not hasattr(found, "__len__"):
+            return found
+        present, count = np.union1d(y, estimator.predict(x)), len(self._classes)
+        if not np.size(found) == len(present) < count:
+            return found
+        with taking_turns(), warnings.catch_warnings(action="ignore"):
+            if np.size(scorer(estimator, x[[0] * count], self._classes)) != count:  # the user has chosen the labels
+                return found
+        values = np.full(count, np.nan)
+        values[present] = found
+        return values
 
     def _read(self, data: Dataset) -> tuple[Array, Array]:
         x, y = read_arrays(data)

@@ -15,7 +15,7 @@ from rolecall.core.tensors import Tensors
 AVERAGED: Final[tuple[Part, ...]] = ("trained", "statistics")
 
 
-def _find_running_statistics(spec: Spec) -> dict[str, str]:
+def find_running_statistics(spec: Spec) -> dict[str, str]:
     """Return the name of each normalization layer's running variance, with that of its mean."""
     found: dict[str, str] = {}
     for entry in spec:
@@ -43,7 +43,7 @@ def list_fixed_buffers(spec: Spec) -> list[str]:
     These are all but the running statistics of normalization layers: most are constants, such as masks, which noise
     would break. Only the names decide, because whether a buffer has changed depends on private data.
     """
-    running = {name for pair in _find_running_statistics(spec).items() for name in pair}
+    running = {name for pair in find_running_statistics(spec).items() for name in pair}
     return [entry.name for entry in spec if entry.part == "statistics" and entry.name not in running]
 
 
@@ -73,6 +73,6 @@ def apply_change(params: Tensors, change: npt.NDArray[np.float64], parts: tuple[
 def apply_noisy_change(params: Tensors, change: npt.NDArray[np.float64]) -> Tensors:
     """Like `apply_change` from `freeze_buffers(params)`; a variance that would not be positive keeps its value."""
     moved = apply_change(freeze_buffers(params), change).of_spec(params.spec, "the model")
-    names = {name: name for name in _find_running_statistics(params.spec) if name in params}
+    names = {name: name for name in find_running_statistics(params.spec) if name in params}
     before, after = params.select(names), moved.select(names)
     return moved.replace(after.like(np.where(after.flat > 0, after.flat, before.flat)))

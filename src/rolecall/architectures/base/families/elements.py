@@ -34,7 +34,7 @@ from rolecall.learn import (
     shard,
     test_set,
 )
-from rolecall.learn.adapters.keras_model import KerasModel, adopt_keras_model, is_keras_model
+from rolecall.learn.adapters.keras_model import KerasModel, adopt_keras_model, is_keras_model, reset_metric_names
 from rolecall.learn.data.classes import align_data, name_test_sets, read_site
 from rolecall.learn.data.held_out import match_held_out
 from rolecall.learn.data.items import dataset_of, loader_batch_size
@@ -85,6 +85,7 @@ def made_model(make: Any, seed: int = 0) -> Model:
     if (isinstance(make, type) or hasattr(make, "state_dict")) and not hasattr(make, "compile_from_config"):
         return TorchModel(make, seed=seed)
     with PrivateRandom.of_purpose(seed, 0).drawing(once=True):  # the weights that a class would have from `TorchModel`
+        reset_metric_names()
         made = _adapt(make(), adopt_keras_model)
     return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
 

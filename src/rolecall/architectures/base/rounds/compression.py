@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
-from typing import Any, Literal, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 import msgspec
 from msgspec import structs
@@ -34,12 +34,13 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
+from rolecall.learn import Gradient, Update
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, decode_update, make_codec
 from rolecall.learn.model import NO_TENSORS
 
 AnyCodec: TypeAlias = Codec | str
 T = TypeVar("T")
-_Work: TypeAlias = Literal["train", "gradient", "train_controlled"]
+_INCLUDED_WORK: Final = ("train", "gradient", "train_controlled")
 _MOST_CHANGES = 1_000
 
 
@@ -82,14 +83,21 @@ class CompressingClient(Worker, ReleasingClient, CodecRole):
     _decoded_calls = 0
 
     @rc.task
-    async def work_compressed(self, work: _Work, download: Download, round: int, extra: list[Tensors]) -> EncodedResult:
+    async def work_compressed(self, work: str, download: Download, round: int, extra: list[Tensors]) -> EncodedResult:
         """Run the channel `work` on the decoded model, and return its result encoded."""
+        found = getattr(type(self), work, None)
+        is_open = isinstance(found, Unbound) and found.channel.options.allow is None  # this call would bypass `allow`
+        if not is_open and work not in _INCLUDED_WORK:
+            raise rc.Refused(f"{self.id}: with codecs, {work[:100]!r} must be a channel without allow=.")
         params = await self.compute(self._decode_download, download, cost=0)
         if download.version is not None:
             self.uplink.copy, self.uplink.version = params, download.version
         self._decoded_calls += 1
         try:
-            result = await self._release(await getattr(self, work)(params, round, *extra), params, round)
+            result: Any = await getattr(self, work)(params, round, *extra)
+            if not isinstance(result, Update | Gradient):
+                raise rc.Refused(f"{self.id}: with codecs, {work!r} must return an Update or a Gradient.")
+            result = await self._release(cast(Any, result), params, round)
         finally:
             self._decoded_calls -= 1
         state, rng = self.uplink.codec, self.rng("upload", round)
@@ -174,8 +182,9 @@ class CompressingServer(Tolerant, CodecRole):
             return super().call_round(members, channel, params, round, extra)
         if self.download_codec is not None and params is not self._published:
             problem = "it sends a model that `prepare_download` did not return, so download= would have no effect"
-            raise ConfigError(str(self.id), problem, hint="Pass the model through `prepare_download` first")
-        work, buffers = cast(_Work, channel.name), params.only("statistics", "counter")
+            hint = "Pass the model through it first. To change the model, override `round`: the hook follows the codec"
+            raise ConfigError(str(self.id), problem, hint=hint)
+        work, buffers = channel.name, params.only("statistics", "counter")
 
         version = self.downlink.version
 

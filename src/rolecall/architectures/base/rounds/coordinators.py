@@ -14,6 +14,7 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, ClassVar, Generic, NamedTuple
 
+import anyio
 import msgspec
 
 import rolecall as rc
@@ -35,6 +36,7 @@ from rolecall.architectures.base.tolerance import (
 from rolecall.architectures.base.training.trainers import GradientTrainer, Learner, Worker
 from rolecall.architectures.base.transforming import has_transforms
 from rolecall.core.endpoints import GroupCall
+from rolecall.core.groups import Within
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Parametric, Update, WeightedMean
 from rolecall.learn.stopping import StoppingState
@@ -199,8 +201,22 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         averaged = None if find_needs(self) else await self._average(chosen, round, params)
         if averaged is not None:
             return Collected({self.id: averaged[0]}, averaged[1].values())
-        sent = await self.usable(self.ask(self._drop_departed(chosen), round, params), params, round)
+        sent = await self.usable(self._ask_watched(self._drop_departed(chosen), round, params), params, round)
         return Collected(sent, sent.values())
+
+    async def _ask_watched(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Sent]:
+        """Call `ask`, and warn when it shows that an override has ignored the quorum or the deadline."""
+        text = "this override of `ask` ignores %s=. Use self.call_round(clients, channel, params, round)."
+        self._was_patient, began_s = False, anyio.current_time()
+        try:
+            return await self.ask(chosen, round, params)
+        except rc.errors.QuorumMissed as missed:
+            if not self._was_patient and missed.needed > Within(quorum=self.quorum).least(len(chosen)):
+                warn_once(self, "quorum", text, "quorum")
+            raise
+        finally:
+            if not self._was_patient and self.deadline_s and anyio.current_time() - began_s > 2 * self.deadline_s:
+                warn_once(self, "deadline_s", text, "deadline_s")
 
     async def _average(
         self, chosen: list[rc.RoleId], round: int, params: Tensors

@@ -29,6 +29,7 @@ from rolecall.learn.data.dataset import class_labels
 from rolecall.learn.data.items import AnyDataset
 from rolecall.learn.metrics import get_summable_metrics, metrics_fault, numbers, odd_metrics, pool_metrics
 from rolecall.learn.model import computation
+from rolecall.learn.privacy.changes import find_running_statistics
 
 _RUN_METRICS: Final = frozenset({"round", "epsilon", "clients", "failures", "trained"})
 """What a run logs itself; a score of such a name gets a trailing underscore."""
@@ -107,6 +108,8 @@ class Tester(PeriodicTests):
     async def _test_model(self, round: int, params: Tensors) -> dict[str, float]:
         """Return the metrics of a round's model on all test sets."""
         score = await self.compute(self.model.evaluate, params, self.test_data)
+        if math.isnan(score.loss):
+            self._name_negative_variance(params)
         own = {f"{name}_" if name in _RUN_METRICS else name: value for name, value in score.metrics.items()}
         values = {**own, "round": round, **numbers(msgspec.structs.replace(score, metrics=own))}
         test_sets: Mapping[str, Dataset] = getattr(self.test_data, "test_sets", {})
@@ -114,6 +117,12 @@ class Tester(PeriodicTests):
             score = await self.compute(self.model.evaluate, params, data) if number else score
             add_prefixed(values, prefix, numbers(score))
         return values
+
+    def _name_negative_variance(self, params: Tensors) -> None:
+        for name in find_running_statistics(params.spec):
+            if name in params and (params.select({name: name}).flat < 0).any():
+                text = "the test loss is NaN, since %r is negative. In a rule or an aggregator, extrapolate only %s."
+                warn_once(self, None, text, name, 'params.only("trained")')
 
 
 class ClientTester(PeriodicTests):
