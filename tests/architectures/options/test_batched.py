@@ -191,7 +191,8 @@ def test_batches_are_not_padded_if_their_samples_affect_each_other(
 
 
 @pytest.mark.parametrize("sizes", [(40, 40, 40, 40), (40, 40, 37, 21, 70)])
-def test_each_client_draws_its_own_augmentation(sizes: tuple[int, ...]) -> None:
+def test_each_client_draws_its_own_augmentation(sizes: tuple[int, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rolecall.runtime.hosting.computing.GATHER_S", 0.2)  # on a busy machine, a client comes late
     data = [Noisy(share) for share in shares(*sizes)]
     assert saved_passes(lambda batched: fedavg.app(TorchModel(Net, batched=batched), data, rounds=2)) > 1.5
 

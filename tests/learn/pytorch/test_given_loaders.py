@@ -140,6 +140,14 @@ def test_the_built_in_loop_warns_of_a_worker_init_fn(module, caplog):
     assert "worker_init_fn" in caplog.text
 
 
+def test_a_worker_init_fn_that_only_seeds_gets_no_warning(caplog):
+    def seed_worker(worker):
+        torch.manual_seed(worker)
+
+    run([DataLoader(Rows(), 4, num_workers=1, worker_init_fn=seed_worker)])
+    assert "worker_init_fn" not in caplog.text
+
+
 @pytest.mark.parametrize("added", [0, 4])
 def test_a_dataset_that_grows_gets_a_warning(added, caplog):
     run([Rows()], lambda net, loader, context: loader.dataset.rows.extend(Rows().rows[:added]), rounds=2)

@@ -130,7 +130,8 @@ class Batching:
         if not isinstance(data, ItemDataset):
             return {"join_lone": self._joins_lone(data, batch_size)}
         data.warn_of_other_length()
-        if data.loading.get("worker_init_fn") and data.loading.get("num_workers") and True not in self.settings[1]:
+        init = data.loading.get("worker_init_fn") if data.loading.get("num_workers") else None
+        if init and "seed" not in getattr(init, "__name__", "") and True not in self.settings[1]:
             cure = "If it does more than set seeds, do that in the dataset, or give train="
             warn_once(f"dataset {data.name!r}: the built-in loop has no workers, and calls no worker_init_fn. {cure}.")
         window = data.window if data.loading.get("shuffle", True) else 1
