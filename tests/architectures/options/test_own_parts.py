@@ -252,7 +252,7 @@ def test_an_ask_that_ignores_the_deadline_or_the_quorum_gets_a_warning(caplog):
     assert "call_round" not in caplog.text
     with pytest.raises(rc.errors.ApplicationFailed):
         run(trainer=Unreliable, coordinator=Direct, deadline_s=5)
-    assert "`ask` ignores deadline_s=" in caplog.text and "`ask` ignores quorum=" in caplog.text
+    assert "more than twice the deadline" in caplog.text and "more replies than the quorum" in caplog.text
 
 
 def test_a_negative_variance_that_spoils_the_test_is_named(caplog):
@@ -265,8 +265,8 @@ def test_a_negative_variance_that_spoils_the_test_is_named(caplog):
 
 class Guarded(Trainer):
     @rc.task(allow="nobody")
-    async def restricted(self, params: rc.Tensors, round: int) -> Update:
-        return await self.train(params, round)
+    async def train(self, params: rc.Tensors, round: int) -> Update:
+        return await super().train(params, round)
 
     @rc.task
     async def plain(self, params: rc.Tensors, round: int) -> rc.Tensors:
@@ -274,7 +274,7 @@ class Guarded(Trainer):
 
 
 @pytest.mark.parametrize(
-    ("name", "problem"), [("restricted", "without allow="), ("fitted", "be a channel"), ("plain", "return an Update")]
+    ("name", "problem"), [("train", "NotAllowed"), ("fitted", "has no channel"), ("plain", "return an Update")]
 )
 def test_codecs_run_only_open_channels_that_return_updates(name, problem):
     class Asking(fedavg.Coordinator):

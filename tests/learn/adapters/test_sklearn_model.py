@@ -179,3 +179,12 @@ def test_values_for_each_class_stay_with_their_class_if_one_is_absent(labels):
     assert_close(
         [[*model.evaluate(model.parameters(), data).metrics.values()]], [[math.nan] * (not labels) + [*wanted]]
     )
+
+
+@pytest.mark.filterwarnings("ignore:Recall is ill-defined")
+def test_the_recall_of_an_absent_class_is_undefined_even_if_it_is_predicted():
+    fitted = linear.LogisticRegression().fit(X, CLASSES.y)
+    model = SklearnModel(fitted, inputs=4, classes=3, metrics={"recall": partial(metrics.recall_score, average=None)})
+    data = ArrayDataset(X, np.maximum(CLASSES.y, 1))
+    wanted = metrics.recall_score(data.y, fitted.predict(X), average=None, labels=[1, 2])
+    assert_close([[*model.evaluate(model.parameters(), data).metrics.values()]], [[math.nan, *wanted]])

@@ -251,7 +251,7 @@ def test_logits_between_0_and_1_are_not_taken_for_probabilities():
 
 def test_scores_that_were_read_in_two_ways_are_not_pooled():
     net = nn.Identity()
-    net.unused = nn.Parameter(torch.zeros(1))  # so that a trial with other weights shows nothing
+    net.unused = nn.Parameter(torch.zeros(1))  # so that no layer shows what the outputs are
     model = TorchModel(net, loss=lambda a, b: (a - b).mean(), metrics={"m": tm.F1Score("binary")})
     parts = [ArrayDataset(np.float32([[x]]), np.array([[1]])) for x in (0.2, 3)]
     values, problems = pool_metrics(model, [model.evaluate(model.parameters(), part) for part in parts])

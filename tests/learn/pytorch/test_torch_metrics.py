@@ -13,7 +13,7 @@ from torch import nn
 from torchmetrics import MeanMetric, MetricCollection
 from torchmetrics.classification import BinaryAUROC, BinaryF1Score, BinaryRecall, BinarySpecificity, MulticlassF1Score
 from torchmetrics.regression import R2Score
-from torchmetrics.segmentation import DiceScore
+from torchmetrics.segmentation import DiceScore, MeanIoU
 from torchmetrics.text import Perplexity
 
 import rolecall as rc
@@ -206,8 +206,21 @@ def own_cross_entropy(outputs, targets):
     return nn.functional.cross_entropy(outputs, targets)
 
 
+class Passing(nn.Module):
+    """Returns the samples through a linear layer, and then `squash`. Its last layer is unused."""
+
+    def __init__(self, squash):
+        super().__init__()
+        self.layer, self.unused, self.squash = nn.Linear(1, 1), nn.Linear(1, 1), squash
+        self.layer.load_state_dict({"weight": torch.ones(1, 1), "bias": torch.zeros(1)})
+
+    def forward(self, x):
+        outputs = self.layer(x[..., None])[..., 0]
+        return outputs.sigmoid() + 1e-6 if self.squash else outputs
+
+
 def measured_in_batches(outputs, targets, metrics, loss, size=1, squash=False):
-    model = TorchModel(nn.Sequential(Same(), nn.Sigmoid()) if squash else Same, loss=loss, metrics=metrics)
+    model = TorchModel(Passing(squash).to(outputs.dtype), loss=loss, metrics=metrics)
     loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(outputs, targets), batch_size=size)
     return model.evaluate(model.parameters(), loader).metrics
 
@@ -293,3 +306,57 @@ def test_metrics_that_evaluate_leaves_out_get_a_warning(name, caplog):
     model = TorchModel(Same, metrics={"f1": macro_f1}, evaluate=lambda *_: {name: 0.5})
     model.evaluate(model.parameters(), points(9))
     assert ("tests do not measure 'f1'" in caplog.text) == (name == "other")
+
+
+@pytest.mark.parametrize("void", [255, -100])
+@pytest.mark.parametrize("classes", [1, 2])
+def test_void_pixels_of_a_binary_mask_are_left_out(void, classes):
+    logits, other = noisy(6, 1, 8, 8)
+    labels = (other > 0).float()
+    labels[:, :, 0] = void
+    masks = [torch.cat([each <= 0, each > 0], 1)[:, -classes:, 1:] for each in (logits, other)]
+    found = measured_in_batches(logits, labels, {"dice": DiceScore(classes, average="macro")}, own_bce)
+    assert found["dice"] == pytest.approx(dice(*masks))
+
+
+@pytest.mark.parametrize("loss", ["cross_entropy", own_cross_entropy], ids=range(2))
+def test_an_unlabelled_pixel_of_one_hot_masks_is_left_out(loss):
+    logits, other = noisy(6, 3, 8, 8)
+    masks = [nn.functional.one_hot(each.argmax(1)).movedim(-1, 1) for each in (logits, other)]
+    for mask in masks:
+        mask[0, :, 0, 0] = 0
+    found = measured_in_batches(logits, masks[1].float(), {"dice": DiceScore(3, average="macro")}, loss)
+    assert found["dice"] == pytest.approx(dice(*masks))
+
+
+@pytest.mark.parametrize("length", [3, 5])
+def test_iou_of_sequences_is_undefined_for_an_absent_class(length):
+    labels = torch.arange(4 * length).reshape(4, length) % 2
+    outputs = nn.functional.one_hot(labels, 3).float()
+    found = measured_in_batches(outputs, labels, {"iou": MeanIoU(3, per_class=True)}, "cross_entropy")
+    assert found == pytest.approx({"iou_0": 1, "iou_1": 1, "iou_2": math.nan}, nan_ok=True)
+
+
+def test_a_subclass_gets_the_inputs_of_its_base():
+    class Area(BinaryAUROC):
+        pass
+
+    logits, other = noisy(80)
+    found = measured_in_batches(logits, (other > 0).float(), {"auc": Area()}, "bce")
+    assert found["auc"] == pytest.approx(roc_auc_score(other > 0, logits))
+
+
+def test_perplexity_is_not_computed_in_half_precision():
+    logits, other = noisy(60, 50, 9)
+    logits, labels = logits.bfloat16(), other.argmin(2)
+    wanted = nn.functional.cross_entropy(logits.float().mT, labels).exp().item()
+    assert measured_in_batches(logits, labels, {"ppl": Perplexity()}, None, 60)["ppl"] == pytest.approx(
+        wanted, rel=1e-4
+    )
+
+
+def test_scores_that_are_read_in_two_ways_get_a_warning(caplog):
+    forget_warnings()
+    logits, other = noisy(80)
+    measured_in_batches(logits, (other > 0).float(), {"auc": BinaryAUROC()}, "mse")
+    assert "metric 'auc': torchmetrics took some batches for logits" in caplog.text

@@ -131,6 +131,13 @@ def is_named(role: rc.Role, relationship: str, who: str) -> bool:
     return bool(_get_host(role).relations.is_named(relationship, who))
 
 
+def require_callable(role: rc.Role, channel: str) -> None:
+    """Raise an error unless the current caller could call this channel of a role directly."""
+    if channel not in (host := _get_host(role)).declared.channels:
+        raise rc.Refused(f"{role.id} has no channel {channel[:100]!r}.")
+    host.require_allowed(rc.caller(), channel)
+
+
 def measure_silence(role: rc.Role, who: rc.RoleId) -> float:
     """Return for how many seconds nothing has been heard from the node of another role; infinite without a link."""
     network = _get_host(role).node.network

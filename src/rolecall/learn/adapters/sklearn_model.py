@@ -175,19 +175,18 @@ class SklearnModel(ModelAdapter):
         return make_score(found, len(y))
 
     def _measure(self, scorer: Any, estimator: Any, x: Array, y: Array) -> Any:
-        """Return a metric; if it has a value for each class, NaN for those that scikit-learn skips as absent."""
+        """Return a metric; if it has a value for each class, NaN for those that the data leave undefined."""
         found = scorer(estimator, x, y)
-        if self._classes is None or np.ndim(found) > 1 or not hasattr(found, "__len__"):
+        if self._classes is None or np.ndim(found) != 1 or np.isin(self._classes, y).all():
             return found
-        present, count = np.union1d(y, estimator.predict(x)), len(self._classes)
-        if not np.size(found) == len(present) < count:
+        reported, values = np.union1d(y, estimator.predict(x)), np.full(len(self._classes), np.nan)
+        if len(found) != len(reported) or "labels=[" in repr(scorer):
             return found
         with taking_turns(), warnings.catch_warnings(action="ignore"):
-            if np.size(scorer(estimator, x[[0] * count], self._classes)) != count:  # the user has chosen the labels
+            if np.size(scorer(estimator, x[[0] * len(values)], self._classes)) != len(values):  # not one for each class
                 return found
-        values = np.full(count, np.nan)
-        values[present] = found
-        return values
+        values[reported] = found
+        return np.where(np.isin(self._classes, y), values, np.nan) if "recall_score" in repr(scorer) else values
 
     def _read(self, data: Dataset) -> tuple[Array, Array]:
         x, y = read_arrays(data)

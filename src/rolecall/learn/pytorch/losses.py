@@ -165,7 +165,7 @@ class Criterion:
 
     def _as_classes(self, outputs: torch.Tensor, targets: torch.Tensor) -> Classes | None:
         """Return the loss that knows about classes, where outputs and targets look like scores and labels."""
-        dim = None if targets.is_floating_point() or targets.is_complex() else _class_dim(outputs, targets)
+        dim = None if targets.is_floating_point() or targets.is_complex() else find_class_dim(outputs, targets)
         return None if dim is None or outputs.shape[dim] == 1 else Classes(self.name, self.function)
 
     def _cause(self, error: Exception, outputs: torch.Tensor, targets: torch.Tensor) -> str:
@@ -207,7 +207,7 @@ class Classes(Criterion):
             return (outputs.flatten(0, 1), shares.flatten(0, 1)) if outputs.ndim == 3 else (outputs, shares)
         if outputs.ndim == targets.ndim:
             targets = _without_column(targets)
-        dim = _class_dim(outputs, targets)
+        dim = find_class_dim(outputs, targets)
         if dim is None:
             raise self._misfit(outputs, targets, "Give one label for each sample or position")
         if outputs.shape[dim] == 1:
@@ -528,7 +528,7 @@ def _option(function: Any, name: str) -> Any:
     return getattr(function, name, None) if given is None else given
 
 
-def _class_dim(outputs: torch.Tensor, targets: torch.Tensor) -> int | None:
+def find_class_dim(outputs: torch.Tensor, targets: torch.Tensor) -> int | None:
     """Return the dimension of the classes: the one that `outputs` have and `targets` lack; None where none fits."""
     last, second = outputs.ndim - 1, 1
     for dim in () if last < 1 else (last, second) if outputs.ndim == 3 else (second, last):

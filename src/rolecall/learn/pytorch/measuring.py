@@ -9,6 +9,7 @@ from typing import Any, Protocol, TypeAlias, cast, runtime_checkable
 import torch
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
+from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import MOST_METRICS, as_number, metrics_fault
@@ -22,6 +23,10 @@ from rolecall.learn.pytorch.reading import HALF_PRECISION
 
 _GUESSES = "#guesses"
 """A state of ours: how many batches torchmetrics has taken for logits, and how many for probabilities."""
+_MIXED = (
+    "torchmetrics took some batches for logits and others for probabilities. "
+    "Use loss='bce' or 'cross_entropy', or let the module return probabilities"
+)
 
 
 @runtime_checkable
@@ -104,6 +109,8 @@ class Measurement:
 
     @torch.no_grad()
     def _compute(self) -> dict[str, float]:
+        for name in (name for name, each in self._objects.items() if each.guesses.all()):
+            warn_once(f"metric {name!r}: {_MIXED}.")
         found = {name: _called(name, partial(compute_value, each.metric)) for name, each in self._objects.items()}
         for name, metric in self._functions.items():  # each gets its own copy, to which it may write
             outputs, targets = zip(*self._batches, strict=True)
@@ -122,8 +129,7 @@ def compute_pooled(name: str, metric: Any, states: dict[str, Array]) -> dict[str
         cause = "Give all clients the same metrics; with LocalDP, add secure="
         raise CallerError(f"a client's states are missing, not finite, or of another shape. {cause}.")
     if states[_GUESSES].all():
-        cure = "Use loss='bce' or 'cross_entropy', or let the module return probabilities"
-        raise CallerError(f"torchmetrics took some batches for logits and others for probabilities. {cure}.")
+        raise CallerError(f"{_MIXED}.")
     own = {key: states[key] for key in list_states(metric)}
     return _to_numbers({name: _called(name, lambda: compute_value(with_states(metric, own)))})
 

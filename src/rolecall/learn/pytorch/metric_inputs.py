@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -11,12 +11,17 @@ from torch import nn
 
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.pytorch.internals import tree_map_only
-from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, scores
-from rolecall.learn.pytorch.metric_states import get_task, list_operands, needs_bins, squash_scores
+from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, find_class_dim, scores
+from rolecall.learn.pytorch.metric_states import find_library_class, get_task, list_operands, needs_bins, squash_scores
 from rolecall.learn.pytorch.metric_values import widen_regression
-from rolecall.learn.pytorch.reading import Inputs, run
+from rolecall.learn.pytorch.reading import HALF_PRECISION, Inputs, run
 
 Pair = tuple[Any, Any]
+_RESHAPING: Final = (
+    "Cat", "Clone", "Mean", "Permute", "Reshape", "Select", "Slice", "Squeeze", "Stack", "ToCopy", "Transpose",
+    "UnsafeView", "Unsqueeze", "Upsample", "View",
+)  # fmt: skip
+"""How the names of the autograd nodes begin after which logits are still logits."""
 
 
 class MetricCopy:
@@ -34,7 +39,7 @@ class MetricCopy:
         """How many batches were taken for logits, and how many for probabilities."""
         self._has_logits, self._operands = has_logits, list_operands(self.metric)
         self._task, self._is_regression = get_task(self.metric), widen_regression(self.metric)
-        self._is_known = type(metric).__module__.startswith("torchmetrics.")
+        self._is_known = find_library_class(metric).__module__.startswith("torchmetrics.")
         self._takes_masks = _takes_masks(metric)
 
     def select(self, outputs: Any, targets: Any, compared: Pair, loss: Criterion, *, is_shifted: bool) -> Pair:
@@ -49,8 +54,9 @@ class MetricCopy:
         if not self._is_known:  # it may write to them, and the targets may be a view of the data
             found, wanted = tree_map_only(torch.Tensor, torch.Tensor.clone, (found, wanted))
         elif _are_scores(found, wanted):
-            if type(self.metric).__name__ == "Perplexity" and found.ndim == 2:
-                return found[None], wanted[None]
+            if find_library_class(self.metric).__name__ == "Perplexity":
+                found = found.float() if found.dtype in HALF_PRECISION else found
+                return (found[None], wanted[None]) if found.ndim == 2 else (found, wanted)
             if (self._task == "Binary" or self._is_regression) and found.squeeze().shape == wanted.squeeze().shape:
                 found = found.reshape(wanted.shape)
         return found, wanted
@@ -90,22 +96,23 @@ class MetricCopy:
         return not is_within
 
     def _make_masks(self, loss: Criterion, found: torch.Tensor, wanted: torch.Tensor) -> list[torch.Tensor]:
-        """Return a mask for each class: metrics of segmentation would take any nonzero score for the foreground."""
-        classes, is_exclusive = self._operands[0].num_classes, True
-        if found.numel() == wanted.numel():
-            found = found[:, None] if classes in (1, 2) and found.shape[1] > classes else found
-            wanted = wanted.reshape(found.shape).float()
-            is_exclusive = found.shape[1] > 1 and not isinstance(loss, Logits) and _are_distributions(wanted)
-            wanted = wanted.argmax(1) if is_exclusive else wanted
-        if is_exclusive:
-            wanted = _encode_one_hot(wanted, found)
-            masks = [_encode_one_hot(found.argmax(1), found) & wanted.any(1, keepdim=True), wanted]  # without 255
+        """Return a mask for each class: metrics of segmentation take an argmax of scores, even of a single channel."""
+        classes = self._operands[0].num_classes
+        has_labels = found.numel() != wanted.numel()
+        if (aligned := _align_labels(found, wanted) if has_labels else _align_masks(found, wanted, classes)) is None:
+            return [found, wanted]
+        found, wanted = aligned
+        counted = (wanted >= 0) & (wanted <= 1)  # not 255 or -100
+        if found.shape[1] > 1 and (has_labels or _has_one_class(loss, found, wanted)):
+            counted = (counted & (wanted > 0)).any(1, keepdim=True)
+            masks = [_encode_one_hot(each.argmax(1), found.shape[1]) for each in (found, wanted)]
         else:
             masks = [found > (0 if self._are_logits(found) else 0.5), wanted > 0.5]
+        if classes == 2 and found.shape[1] == 1:
+            masks = [torch.cat([~mask, mask], 1) for mask in masks]
         for operand in self._operands:
             operand.input_format = "one-hot"
-        adds_background = classes == 2 and found.shape[1] == 1
-        return [(torch.cat([~mask, mask], 1) if adds_background else mask).long() for mask in masks]
+        return [(mask & counted).long() for mask in masks]
 
 
 def takes_scores(metric: object) -> bool:
@@ -113,15 +120,16 @@ def takes_scores(metric: object) -> bool:
     return get_task(metric) is not None or _takes_masks(metric)
 
 
-@torch.no_grad()
 def probe_logits(module: nn.Module, inputs: Inputs) -> bool:
-    """Change the last weights, and return whether the outputs leave [0, 1], which a final sigmoid prevents."""
-    generator = torch.Generator().manual_seed(0)
-    for parameter in [each for each in module.parameters() if each.requires_grad][-2:]:
-        parameter.add_(torch.randn(parameter.shape, generator=generator, device="cpu").to(parameter), alpha=10)
-    with PrivateRandom(0).drawing(once=True):
-        found = scores(run(module.eval(), inputs))
-    return bool(((found < 0) | (found > 1)).any())
+    """Return whether the outputs of a module come straight from linear or convolutional layers."""
+    with PrivateRandom(0).drawing(once=True), torch.enable_grad():
+        return _is_linear(scores(run(module.eval(), inputs)).grad_fn)
+
+
+def _is_linear(node: Any) -> bool:
+    if (name := type(node).__name__).startswith(_RESHAPING):
+        return all(_is_linear(each) for each, _ in node.next_functions)
+    return name.startswith(("Addmm", "Mm", "Linear", "Convolution"))
 
 
 def move_to_cpu(pair: Pair) -> Pair:
@@ -131,7 +139,8 @@ def move_to_cpu(pair: Pair) -> Pair:
 
 
 def _takes_masks(metric: object) -> bool:
-    return all(type(each).__module__.startswith("torchmetrics.segmentation.") for each in list_operands(metric))
+    kinds = map(find_library_class, list_operands(metric))
+    return all(kind.__module__.startswith("torchmetrics.segmentation.") for kind in kinds)
 
 
 def _are_scores(found: Any, wanted: Any) -> bool:
@@ -147,7 +156,29 @@ def _are_distributions(found: torch.Tensor) -> bool:
     return _are_within(found) and bool(((found.sum(1) - 1).abs() <= 0.01).all())
 
 
-def _encode_one_hot(labels: torch.Tensor, found: torch.Tensor) -> torch.Tensor:
-    """Return labels as one boolean mask for each class, in the shape of the scores."""
-    classes = torch.arange(found.shape[1], device="cpu").reshape(-1, *[1] * (found.ndim - 2))
-    return labels.reshape(len(found), 1, *found.shape[2:]) == classes
+def _align_masks(found: torch.Tensor, masks: torch.Tensor, classes: int | None) -> Pair | None:
+    """Return scores and as many targets with the classes in the second dimension; None if they do not fit `classes`."""
+    if found.shape[1] > (classes or 1) and (classes in (1, 2) or (classes is None and found.ndim == 3)):
+        found = found[:, None]
+    fits = classes in (None, found.shape[1]) or (classes, found.shape[1]) == (2, 1)
+    return (found, masks.reshape(found.shape).float()) if fits else None
+
+
+def _align_labels(found: torch.Tensor, labels: torch.Tensor) -> Pair | None:
+    """Return scores and one-hot labels with the classes in the second dimension; None if their shapes do not fit."""
+    labels = labels.squeeze(1) if labels.ndim == found.ndim else labels
+    if (dim := find_class_dim(found, labels)) is None:
+        return None
+    return found.movedim(dim, 1), _encode_one_hot(labels, found.shape[dim]).float()
+
+
+def _has_one_class(loss: Criterion, found: torch.Tensor, masks: torch.Tensor) -> bool:
+    """Return whether the classes of masks exclude each other; a few pixels may have no label."""
+    if isinstance(loss, Classes | Logits):
+        return isinstance(loss, Classes)
+    return _are_distributions(found) or bool(((masks.sum(1) - 1).abs() <= 0.01).float().mean() > 0.9)
+
+
+def _encode_one_hot(labels: torch.Tensor, classes: int) -> torch.Tensor:
+    """Return a boolean mask for each class; unlike torch's `one_hot`, it accepts labels that are no class."""
+    return labels[:, None] == torch.arange(classes, device="cpu").reshape(-1, *[1] * (labels.ndim - 1))

@@ -30,9 +30,16 @@ def list_operands(metric: Any) -> list[Any]:
     return [each for child in metric.children() for each in list_operands(child)] if is_formula else [metric]
 
 
+def find_library_class(metric: object) -> type:
+    """Return the class of torchmetrics that a metric derives from, unless its own class has another `update`."""
+    kinds = type(metric).__mro__
+    return next((one for one in kinds if one.__module__.startswith("torchmetrics.") or "update" in vars(one)), kinds[0])
+
+
 def _get_own_task(metric: object) -> str | None:
-    found = re.match("Binary|Multiclass|Multilabel", type(metric).__name__)
-    return found[0] if found and type(metric).__module__.startswith("torchmetrics.classification.") else None
+    kind = find_library_class(metric)
+    found = re.match("Binary|Multiclass|Multilabel", kind.__name__)
+    return found[0] if found and kind.__module__.startswith("torchmetrics.classification.") else None
 
 
 def is_summable(metric: object) -> bool:
@@ -66,7 +73,8 @@ def with_states(metric: Any, summed: Mapping[str, Array]) -> Any:
 
 def is_area(metric: object) -> bool:
     """Return whether a metric is the AUC or average precision of torchmetrics."""
-    return get_task(metric) is not None and type(metric).__name__.endswith(("AUROC", "AveragePrecision"))
+    is_own = not type(metric).__module__.startswith("torchmetrics.")  # its `compute` may need the scores as they are
+    return not is_own and get_task(metric) is not None and type(metric).__name__.endswith(("AUROC", "AveragePrecision"))
 
 
 def needs_bins(metric: Any) -> bool:

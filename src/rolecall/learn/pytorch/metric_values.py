@@ -43,6 +43,8 @@ def compute_value(metric: Any) -> Any:
         if not is_summable(metric):
             raise
         return math.nan  # such as R² of one sample, whose states are still valid
+    if kind == "MeanIoU":
+        return value.where(value >= 0, math.nan)  # it reports -1 for an absent class
     for suffix, names in _DENOMINATORS.items():
         if kind.endswith(suffix) and hasattr(metric, "tp") and is_summable(metric):
             counts = getattr(metric, names[0]) + getattr(metric, names[1])

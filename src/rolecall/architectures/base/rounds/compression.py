@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, TypeVar, cast
 
 import msgspec
 from msgspec import structs
@@ -24,7 +24,7 @@ from rolecall.architectures.base.encoding import (
     encodes_models,
     require_model_codec,
 )
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, require_callable
 from rolecall.architectures.base.tolerance import Sent, Tolerant, regroup
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.architectures.base.training.trainers import Worker
@@ -40,7 +40,6 @@ from rolecall.learn.model import NO_TENSORS
 
 AnyCodec: TypeAlias = Codec | str
 T = TypeVar("T")
-_INCLUDED_WORK: Final = ("train", "gradient", "train_controlled")
 _MOST_CHANGES = 1_000
 
 
@@ -85,10 +84,7 @@ class CompressingClient(Worker, ReleasingClient, CodecRole):
     @rc.task
     async def work_compressed(self, work: str, download: Download, round: int, extra: list[Tensors]) -> EncodedResult:
         """Run the channel `work` on the decoded model, and return its result encoded."""
-        found = getattr(type(self), work, None)
-        is_open = isinstance(found, Unbound) and found.channel.options.allow is None  # this call would bypass `allow`
-        if not is_open and work not in _INCLUDED_WORK:
-            raise rc.Refused(f"{self.id}: with codecs, {work[:100]!r} must be a channel without allow=.")
+        require_callable(self, work)
         params = await self.compute(self._decode_download, download, cost=0)
         if download.version is not None:
             self.uplink.copy, self.uplink.version = params, download.version
@@ -182,7 +178,7 @@ class CompressingServer(Tolerant, CodecRole):
             return super().call_round(members, channel, params, round, extra)
         if self.download_codec is not None and params is not self._published:
             problem = "it sends a model that `prepare_download` did not return, so download= would have no effect"
-            hint = "Pass the model through it first. To change the model, override `round`: the hook follows the codec"
+            hint = "Pass the model through it. An override of it runs after the codec, so change the model in `round`"
             raise ConfigError(str(self.id), problem, hint=hint)
         work, buffers = channel.name, params.only("statistics", "counter")
 

@@ -205,18 +205,18 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         return Collected(sent, sent.values())
 
     async def _ask_watched(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Sent]:
-        """Call `ask`, and warn when it shows that an override has ignored the quorum or the deadline."""
-        text = "this override of `ask` ignores %s=. Use self.call_round(clients, channel, params, round)."
+        """Call `ask`, and warn if an override seems to ignore the quorum or the deadline."""
+        text = "`ask` %s. An override gets quorum= and deadline_s= by self.call_round(clients, channel, params, round)."
         self._was_patient, began_s = False, anyio.current_time()
         try:
             return await self.ask(chosen, round, params)
         except rc.errors.QuorumMissed as missed:
             if not self._was_patient and missed.needed > Within(quorum=self.quorum).least(len(chosen)):
-                warn_once(self, "quorum", text, "quorum")
+                warn_once(self, "quorum", text, "needs more replies than the quorum")
             raise
         finally:
             if not self._was_patient and self.deadline_s and anyio.current_time() - began_s > 2 * self.deadline_s:
-                warn_once(self, "deadline_s", text, "deadline_s")
+                warn_once(self, "deadline_s", text, "took more than twice the deadline")
 
     async def _average(
         self, chosen: list[rc.RoleId], round: int, params: Tensors
