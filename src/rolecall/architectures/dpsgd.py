@@ -57,6 +57,7 @@ from rolecall.learn.merging import apply_rule, count_needed_updates
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import SecureSum, SecureSumFailed, make_secure
 from rolecall.learn.privacy.names import to_text
+from rolecall.learn.sharing import Full
 
 __all__ = (
     "AdaptThenCombine",
@@ -140,6 +141,8 @@ class DPSGDNode(SharingPeer, GraphPeer):
         """Wait for the current neighbours' models of a round, and return those that can be averaged with `like`."""
         found = await self.collected(round)
         valid = await self._read_models(found, like, round)
+        if type(self.sharing_method) is Full:
+            return {who: SharedModel(round, valid[who], found[who].degree) for who in valid}
         if self.has_sharing_method:
             return {who: _DecodedModel(round, NO_TENSORS, found[who].degree, valid[who]) for who in valid}
         return {who: found[who] for who in valid}

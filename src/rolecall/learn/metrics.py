@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
-from msgspec import structs
+from msgspec import Struct, structs
 
 from rolecall.core.annotations import type_name
 from rolecall.core.errors import CallerError
 from rolecall.core.records import metric_value
 from rolecall.learn.model import Gradient, Score, Update
 
+Result = TypeVar("Result", bound=Struct)
 __all__ = ("mean_metrics", "metrics_spread", "weighted_metrics")
 
 MOST_METRICS = 256
@@ -50,16 +51,18 @@ def as_number(value: Any) -> float | None:
     return None if isinstance(found, str) else float(found)
 
 
-def unwrap_numbers(update: Update) -> Update:
-    """Return an update with floats for the tensors and numpy numbers in its loss and metrics, as other nodes get it."""
+def unwrap_numbers(result: Result) -> Result:
+    """Return a result with floats for the tensors and numpy numbers in its loss and metrics, as other nodes get it."""
 
     def unwrap(value: Any) -> Any:
         return value if not hasattr(value, "item") or (number := as_number(value)) is None else number
 
-    metrics: object = update.metrics
-    if not isinstance(metrics, dict) or not any(hasattr(each, "item") for each in (update.loss, *metrics.values())):
-        return update
-    return structs.replace(update, loss=unwrap(update.loss), metrics={key: unwrap(x) for key, x in metrics.items()})
+    if hasattr(loss := getattr(result, "loss", None), "item"):
+        result = structs.replace(result, loss=unwrap(loss))
+    metrics: Any = getattr(result, "metrics", None)
+    if not isinstance(metrics, dict) or not any(hasattr(each, "item") for each in metrics.values()):
+        return result
+    return structs.replace(result, metrics={key: unwrap(each) for key, each in metrics.items()})
 
 
 def numbers(measured: Measured) -> dict[str, float]:

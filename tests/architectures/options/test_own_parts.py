@@ -5,14 +5,15 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import anyio
+import msgspec
 import networkx as nx
 import numpy as np
 import pytest
 from msgspec.structs import asdict, replace
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedavg
-from rolecall.architectures.base import ClientSelector, Trainer
+from rolecall.architectures import dpsgd, fedavg, fedsgd, ps
+from rolecall.architectures.base import ClientSelector, GradientTrainer, PushWorker, Trainer
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import EarlyStopping, LogisticRegression, OptimizerState, Update, weighted_mean
 from rolecall.learn.codecs import Uncompressed
@@ -283,3 +284,61 @@ def test_codecs_run_only_open_channels_that_return_updates(name, problem):
 
     with pytest.raises(rc.errors.ApplicationFailed, match=problem):
         run(trainer=Guarded, coordinator=Asking, upload="half")
+
+
+class Trusted(Update, frozen=True):
+    trust: float = 0.0
+
+
+class Trusting(Trainer):
+    async def fitted(self, params, step, seed):
+        return Trusted(**asdict(await super().fitted(params, step, seed)), trust=0.3)
+
+
+class LastUpdates(msgspec.Struct):
+    updates: list[Update] = []
+
+
+class Remembering(fedavg.Aggregator):
+    last = rc.State(LastUpdates)
+
+    async def merged(self, updates, params):
+        factor = 1 - sum(getattr(each, "trust", 0) for each in self.last.updates) / 10
+        self.last.updates = [*updates.values()]
+        return await super().merged(updates, params) * factor
+
+
+def test_a_subclass_in_a_state_keeps_its_fields_in_a_checkpoint(tmp_path):
+    parts = {"trainer": Trusting, "aggregator": Remembering}
+    run(checkpoints=tmp_path, **parts)
+    app = fedavg.app(LogisticRegression, "digits", clients=3, rounds=3, **parts)
+    assert rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last").final == run(rounds=3, **parts).final
+
+
+class Halving(dpsgd.DPSGDNode):
+    async def received(self, round, like):
+        return {who: replace(one, params=one.params / 2) for who, one in (await super().received(round, like)).items()}
+
+
+def test_a_peer_that_changes_received_models_gets_them_decoded():
+    apps = (
+        dpsgd.app(LogisticRegression, "digits", rounds=2, trainer=Halving, sharing=each) for each in (None, "lossless")
+    )
+    plain, encoded = (rc.run_sync(app, engine="sim", seed=1).final for app in apps)
+    assert encoded.allclose(plain, atol=1e-6)
+
+
+class ArrayPushes(PushWorker):
+    async def compute_push(self, params, job):
+        return replace(await super().compute_push(params, job), loss=np.array(2.0), metrics={"m": np.array(0.5)})
+
+
+class ArrayGradients(GradientTrainer):
+    async def batch(self, params, step):
+        return replace(await super().batch(params, step), loss=np.array(2.0))
+
+
+@pytest.mark.parametrize(("builder", "trainer"), [(ps, ArrayPushes), (fedsgd, ArrayGradients)])
+def test_a_loss_that_is_an_array_without_dimensions_reaches_another_node(builder, trainer):
+    app = builder.app(LogisticRegression, "digits", clients=2, rounds=2, trainer=trainer)
+    assert rc.run_sync(app, engine="sim", seed=1).last("train_loss") == 2

@@ -169,7 +169,7 @@ def test_a_negated_scorer_may_not_be_named_like_a_loss(name, scorer):
     SklearnModel(linear.LogisticRegression(), inputs=4, classes=3, metrics={f"neg_{name}": scorer})
 
 
-@pytest.mark.parametrize("labels", [None, [2, 1]])
+@pytest.mark.parametrize("labels", [None, [2, 1], (2, 1)])
 def test_values_for_each_class_stay_with_their_class_if_one_is_absent(labels):
     fitted = linear.LogisticRegression().fit(X, CLASSES.y)
     recall = partial(metrics.recall_score, average=None, labels=labels)

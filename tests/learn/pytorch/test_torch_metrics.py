@@ -360,3 +360,30 @@ def test_scores_that_are_read_in_two_ways_get_a_warning(caplog):
     logits, other = noisy(80)
     measured_in_batches(logits, (other > 0).float(), {"auc": BinaryAUROC()}, "mse")
     assert "metric 'auc': torchmetrics took some batches for logits" in caplog.text
+
+
+class Ensemble(nn.Linear):
+    def forward(self, x):
+        return (x * self.bias.exp()).sigmoid() @ self.weight.softmax(1).T
+
+
+class Strided(nn.Linear):
+    def forward(self, x):
+        return super().forward(x.mT.contiguous().mT)
+
+
+@pytest.mark.parametrize(("kind", "threshold"), [(Ensemble, 0.5), (Strided, 0)])
+def test_the_last_layer_shows_whether_outputs_are_logits(kind, threshold):
+    torch.manual_seed(0)
+    net, x = kind(3, 1), noisy(40, 2, 3)[0] / 10
+    x = x[:, 0] if kind is Ensemble else x
+    nn.init.constant_(net.bias, 0.3)
+    labels = (net(x) > threshold).float().detach()
+    model = TorchModel(net, loss=own_bce, metrics={"f1": BinaryF1Score()})
+    assert model.evaluate(model.parameters(), ArrayDataset(x.numpy(), labels.numpy())).metrics == {"f1": 1}
+
+
+def test_masks_that_overlap_in_few_pixels_are_not_exclusive():
+    masks = torch.zeros(2, 2, 8, 8)
+    masks[:, 0], masks[:, 1, 0, 0] = 1, 1
+    assert measured_in_batches(4 * masks - 2, masks, {"dice": DiceScore(2, average="macro")}, own_bce) == {"dice": 1}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import msgspec
 import numpy as np
@@ -172,3 +172,15 @@ def test_others_may_skip_the_names() -> None:
     end = 6 + int.from_bytes(packed[1:5])
     assert msgspec.msgpack.decode(packed[6:end]) == [None, {0: [f"{Place.__module__}:Place", {}]}]
     assert msgspec.msgpack.decode(packed[end:]) == [{"x": 1, "name": "here"}]
+
+
+T = TypeVar("T")
+
+
+class Box(msgspec.Struct, Generic[T]):
+    item: T
+
+
+@pytest.mark.parametrize("hint", [Box[Point], Box[Point] | None])
+def test_a_subclass_in_a_generic_struct_arrives_whole(hint):
+    assert decode(encode(Box(Place(1, "here")), hint), hint) == Box(Place(1, "here"))

@@ -180,7 +180,7 @@ class SklearnModel(ModelAdapter):
         if self._classes is None or np.ndim(found) != 1 or np.isin(self._classes, y).all():
             return found
         reported, values = np.union1d(y, estimator.predict(x)), np.full(len(self._classes), np.nan)
-        if len(found) != len(reported) or "labels=[" in repr(scorer):
+        if len(found) != len(reported) or "labels=" in repr(scorer).replace("labels=None", ""):
             return found
         with taking_turns(), warnings.catch_warnings(action="ignore"):
             if np.size(scorer(estimator, x[[0] * len(values)], self._classes)) != len(values):  # not one for each class

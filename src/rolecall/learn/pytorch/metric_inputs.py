@@ -17,6 +17,7 @@ from rolecall.learn.pytorch.metric_values import widen_regression
 from rolecall.learn.pytorch.reading import HALF_PRECISION, Inputs, run
 
 Pair = tuple[Any, Any]
+_LAYERS: Final = ("Addmm", "Convolution", "Linear")
 _RESHAPING: Final = (
     "Cat", "Clone", "Mean", "Permute", "Reshape", "Select", "Slice", "Squeeze", "Stack", "ToCopy", "Transpose",
     "UnsafeView", "Unsqueeze", "Upsample", "View",
@@ -127,9 +128,12 @@ def probe_logits(module: nn.Module, inputs: Inputs) -> bool:
 
 
 def _is_linear(node: Any) -> bool:
-    if (name := type(node).__name__).startswith(_RESHAPING):
-        return all(_is_linear(each) for each, _ in node.next_functions)
-    return name.startswith(("Addmm", "Mm", "Linear", "Convolution"))
+    name, inputs = type(node).__name__, [each for each, _ in getattr(node, "next_functions", ())]
+    if name.startswith("AddBackward"):  # the bias of a layer whose input is not contiguous
+        return hasattr(inputs[1], "variable") and _is_linear(inputs[0])
+    if name.startswith("Mm"):  # without a bias, it may be a weighted mean of probabilities
+        return not any(type(each).__name__.startswith(("Sigmoid", "Softmax")) for each in inputs)
+    return all(map(_is_linear, inputs)) if name.startswith(_RESHAPING) else name.startswith(_LAYERS)
 
 
 def move_to_cpu(pair: Pair) -> Pair:
@@ -176,7 +180,8 @@ def _has_one_class(loss: Criterion, found: torch.Tensor, masks: torch.Tensor) ->
     """Return whether the classes of masks exclude each other; a few pixels may have no label."""
     if isinstance(loss, Classes | Logits):
         return isinstance(loss, Classes)
-    return _are_distributions(found) or bool(((masks.sum(1) - 1).abs() <= 0.01).float().mean() > 0.9)
+    is_exclusive = ((masks.sum(1) - 1).abs() <= 0.01).float().mean() > 0.9 and not ((masks == 1).sum(1) > 1).any()
+    return bool(is_exclusive) or _are_distributions(found)
 
 
 def _encode_one_hot(labels: torch.Tensor, classes: int) -> torch.Tensor:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import torch
 
-from rolecall.learn.pytorch.metric_states import count_labels, is_area, is_summable
+from rolecall.learn.pytorch.metric_states import count_labels, find_library_class, is_area, is_summable
 
 _DENOMINATORS: Final = {"Recall": ("tp", "fn"), "MulticlassAccuracy": ("tp", "fn"), "Specificity": ("tn", "fp")}
 
@@ -43,7 +43,7 @@ def compute_value(metric: Any) -> Any:
         if not is_summable(metric):
             raise
         return math.nan  # such as R² of one sample, whose states are still valid
-    if kind == "MeanIoU":
+    if find_library_class(metric).__name__ == "MeanIoU" and hasattr(metric, "per_class") and torch.is_tensor(value):
         return value.where(value >= 0, math.nan)  # it reports -1 for an absent class
     for suffix, names in _DENOMINATORS.items():
         if kind.endswith(suffix) and hasattr(metric, "tp") and is_summable(metric):

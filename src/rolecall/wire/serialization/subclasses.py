@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, get_args, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -81,7 +81,7 @@ def _search_in(info: inspect.Type) -> Search | None:
         case inspect.Metadata(type=inner):
             return _search_in(inner)
         case inspect.StructType() | inspect.DataclassType():
-            return _in_object
+            return partial(_in_generic, info.cls) if get_args(info.cls) else _in_object
         case inspect.CollectionType(item_type=item):  # a list, a tuple of any length, a set
             return _each(_search_in(item))
         case inspect.DictType(value_type=item):
@@ -115,12 +115,18 @@ def _in_tuple(searches: Sequence[Search | None], value: Any) -> Names | None:
 
 def _in_union(searches: Sequence[Search], value: Any) -> Names | None:
     if _is_object(type(value)):
-        return _in_object(value)
+        generic = (search for search in searches if getattr(search, "func", None) is _in_generic)
+        return next(generic, _in_object)(value)
     return next((names for search in searches if search is not _in_object and (names := search(value))), None)
 
 
-def _in_object(value: Any) -> Names | None:
-    cls: Any = type(value)
+def _in_generic(hint: Any, value: Any) -> Names | None:
+    """Search with the declared type arguments, such as a snapshot's state, which the value's class does not have."""
+    return _in_object(value, hint if type(value) is get_origin(hint) else None)
+
+
+def _in_object(value: Any, hint: Any = None) -> Names | None:
+    cls: Any = hint or type(value)
     name, fields = _class(cls)
     if not fields:
         return None if name is None else Names(name)
@@ -134,12 +140,12 @@ def gathered(parts: Iterable[tuple[str | int, Names | None]], name: str | None =
 
 
 @lru_cache(maxsize=4_096)
-def _class(cls: type) -> tuple[str | None, tuple[tuple[str, str, Search], ...]]:
+def _class(hint: Any) -> tuple[str | None, tuple[tuple[str, str, Search], ...]]:
     """Return the name of a class if it has bases that may be declared in its place, and its fields with objects."""
-    if not _is_object(cls):
+    if not _is_object(cls := get_origin(hint) or hint):
         return None, ()
     try:
-        info: Any = inspect.type_info(cls)
+        info: Any = inspect.type_info(hint)
         searches = [(field.name, field.encode_name, _search_in(field.type)) for field in info.fields]
     except (TypeError, NameError):  # no decoder takes it either
         searches = []

@@ -29,6 +29,7 @@ from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNee
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
 from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.tensors import Tensors
+from rolecall.learn.metrics import unwrap_numbers
 from rolecall.learn.model import resolve_batch_size
 from rolecall.learn.transforms import Stage
 
@@ -116,7 +117,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
         before = copy_states(self, "training", "transform_state", "objective_state") if job.is_probe else {}
         try:
             with self.busy():
-                push = await self.compute_push(params, job)
+                push = unwrap_numbers(await self.compute_push(params, job))
             require_objectives_used(self)
             push = structs.replace(push, seconds=anyio.current_time() - began_s, version=self.training.version)
             return await self._send(await self._transform_push(push, job, params), job, params)

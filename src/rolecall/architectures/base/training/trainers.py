@@ -304,7 +304,7 @@ class GradientTrainer(Worker, ReleasingClient):
         """Return the mean gradient at `params` of batch number `round` (from 1)."""
         began_s = anyio.current_time()
         with self.busy():
-            found = await self.batch(params, round - 1)
+            found = unwrap_numbers(await self.batch(params, round - 1))
         await self.computed.emit(found)
         await self.report(round, found.samples, found.loss, began_s)
         return found
@@ -356,7 +356,7 @@ class ContinuousTrainer(GradientTrainer):
 
     async def _next(self, params: Tensors) -> learn.Gradient:
         self._steps += 1
-        return await self.batch(params, self._steps - 1)
+        return unwrap_numbers(await self.batch(params, self._steps - 1))
 
 
 # ------------------------------------------------------------------------------------------------------------- planned
