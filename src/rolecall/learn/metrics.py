@@ -14,9 +14,9 @@ from rolecall.core.errors import CallerError
 from rolecall.core.records import metric_value
 from rolecall.learn.model import Gradient, Score, Update
 
-Result = TypeVar("Result", bound=Struct)
 __all__ = ("mean_metrics", "metrics_spread", "weighted_metrics")
 
+Result = TypeVar("Result", bound=Struct)
 MOST_METRICS = 256
 LONGEST_NAME = 100
 

@@ -22,7 +22,7 @@ from rolecall.learn.pytorch.drawing import DrawPolicy, DrawStream, exclude_other
 from rolecall.learn.pytorch.heads import HeadWatch
 from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
-from rolecall.learn.pytorch.losses import Criterion, Logits
+from rolecall.learn.pytorch.losses import Criterion
 from rolecall.learn.pytorch.measuring import Measurement, Metrics
 from rolecall.learn.pytorch.metric_inputs import probe_logits, takes_scores
 from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
@@ -238,8 +238,7 @@ class Batching:
                 self._has_logits = self._try(data, probe_logits)
             except Exception:  # such as outputs that are no tensor
                 self._has_logits = False
-        has_logits = bool(self._has_logits) if loss.is_function else type(loss) is Logits
-        return partial(Measurement, metrics, loss, has_logits=has_logits)
+        return partial(Measurement, metrics, loss, has_logits=loss.is_function and bool(self._has_logits))
 
     def count_flops(self, data: Dataset) -> float | None:
         """Return the operations of training on one sample, counted once for each shape; None if none can be counted."""

@@ -15,11 +15,10 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import MOST_METRICS, as_number, metrics_fault
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.internals import tree_leaves, tree_map_only
-from rolecall.learn.pytorch.losses import Criterion, described
-from rolecall.learn.pytorch.metric_inputs import MetricCopy, move_to_cpu
+from rolecall.learn.pytorch.losses import Criterion, Logits, described
+from rolecall.learn.pytorch.metric_inputs import MetricCopy, move_to_cpu, widen_half
 from rolecall.learn.pytorch.metric_states import is_summable, list_states, read_states, with_states
 from rolecall.learn.pytorch.metric_values import compute_value
-from rolecall.learn.pytorch.reading import HALF_PRECISION
 
 _GUESSES = "#guesses"
 """A state of ours: how many batches torchmetrics has taken for logits, and how many for probabilities."""
@@ -74,6 +73,7 @@ class Measurement:
 
     def __init__(self, metrics: Metrics, loss: Criterion, *, has_logits: bool = False) -> None:
         self._loss, self._batches = loss, list[tuple[Any, torch.Tensor]]()
+        has_logits = has_logits or type(loss) is Logits
         self._objects = {name: MetricCopy(one, has_logits=has_logits) for name, one in accumulators(metrics).items()}
         self._functions = {n: metric for n, metric in metrics.items() if not isinstance(metric, Accumulator)}
 
@@ -86,7 +86,7 @@ class Measurement:
     def _add(self, outputs: Any, targets: torch.Tensor, loss: Criterion) -> None:
         compared = move_to_cpu(loss.compared(outputs, targets))
         if any(getattr(leaf, "dtype", None) == torch.float32 for leaf in tree_leaves(compared[1])):
-            compared = tree_map_only(torch.Tensor, _widened, compared)  # so that outputs and targets go together
+            compared = tree_map_only(torch.Tensor, widen_half, compared)  # so that outputs and targets go together
         for name, each in self._objects.items():
             batch = each.select(outputs, targets, compared, loss, is_shifted=loss is not self._loss)
             _called(name, partial(each.update, loss), *batch)
@@ -132,10 +132,6 @@ def compute_pooled(name: str, metric: Any, states: dict[str, Array]) -> dict[str
         raise CallerError(f"{_MIXED}.")
     own = {key: states[key] for key in list_states(metric)}
     return _to_numbers({name: _called(name, lambda: compute_value(with_states(metric, own)))})
-
-
-def _widened(value: torch.Tensor) -> torch.Tensor:
-    return value.float() if value.dtype in HALF_PRECISION else value
 
 
 def _called(name: str, function: Callable[..., Any], *arguments: Any) -> Any:

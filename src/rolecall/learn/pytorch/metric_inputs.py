@@ -40,8 +40,9 @@ class MetricCopy:
         """How many batches were taken for logits, and how many for probabilities."""
         self._has_logits, self._operands = has_logits, list_operands(self.metric)
         self._task, self._is_regression = get_task(self.metric), widen_regression(self.metric)
-        self._is_known = find_library_class(metric).__module__.startswith("torchmetrics.")
-        self._takes_masks = _takes_masks(metric)
+        kind = find_library_class(metric)
+        self._is_known, self._is_perplexity = kind.__module__.startswith("torchmetrics."), kind.__name__ == "Perplexity"
+        self._takes_masks, self._needs_bins = _takes_masks(metric), needs_bins(metric)
 
     def select(self, outputs: Any, targets: Any, compared: Pair, loss: Criterion, *, is_shifted: bool) -> Pair:
         """Return a batch in the shapes that the metric takes; `compared` is what functions get."""
@@ -55,8 +56,8 @@ class MetricCopy:
         if not self._is_known:  # it may write to them, and the targets may be a view of the data
             found, wanted = tree_map_only(torch.Tensor, torch.Tensor.clone, (found, wanted))
         elif _are_scores(found, wanted):
-            if find_library_class(self.metric).__name__ == "Perplexity":
-                found = found.float() if found.dtype in HALF_PRECISION else found
+            if self._is_perplexity:
+                found = widen_half(found)
                 return (found[None], wanted[None]) if found.ndim == 2 else (found, wanted)
             if (self._task == "Binary" or self._is_regression) and found.squeeze().shape == wanted.squeeze().shape:
                 found = found.reshape(wanted.shape)
@@ -82,7 +83,7 @@ class MetricCopy:
             are_logits = not _are_distributions(found)
         else:
             are_logits = self._are_logits(found)
-        if needs_bins(self.metric):
+        if self._needs_bins:
             return squash_scores(found, str(self._task), are_logits)
         if are_logits and _are_within(found):
             return found.softmax(1) if self._task == "Multiclass" else found.sigmoid()
@@ -140,6 +141,11 @@ def move_to_cpu(pair: Pair) -> Pair:
     """Return outputs and targets on the processor, without what their gradients would need."""
     outputs, targets = tree_map_only(torch.Tensor, lambda value: value.detach().cpu(), pair)
     return outputs, targets
+
+
+def widen_half(value: torch.Tensor) -> torch.Tensor:
+    """Return a tensor of half precision as float32, and any other as it is."""
+    return value.float() if value.dtype in HALF_PRECISION else value
 
 
 def _takes_masks(metric: object) -> bool:
