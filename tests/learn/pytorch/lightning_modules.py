@@ -37,6 +37,12 @@ class Validated(Weighted):
         return batch[1]
 
 
+class LoggingTwoLosses(Weighted):
+    def validation_step(self, batch, index):
+        self.log("val_loss", 2.0)
+        self.log("loss", 1.0)
+
+
 class Scheduled(Weighted):
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), 0.1)

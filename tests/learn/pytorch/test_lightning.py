@@ -59,6 +59,12 @@ def test_validation_step_gives_the_metrics(lit):
     assert score.metrics == pytest.approx({"ones": DATA.tensors[1].float().mean().item()})
 
 
+def test_a_logged_name_keeps_its_prefix_where_the_plain_one_is_logged_too(lit):
+    model = TorchModel(lit.LoggingTwoLosses())
+    score = model.evaluate(model.parameters(), LOADER)
+    assert (score.loss, score.metrics) == (1.0, {"val_loss": 2.0})
+
+
 def test_its_scheduler_runs(lit):
     net = lit.Scheduled()
     model = TorchModel(net)

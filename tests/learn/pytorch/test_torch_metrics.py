@@ -252,6 +252,24 @@ def test_probabilities_beside_an_own_loss_stay_probabilities():
     assert found["f1"] == pytest.approx(f1_score(other > 0, logits > 0))
 
 
+@pytest.mark.parametrize(
+    ("loss", "threshold"),
+    [
+        (lambda found, wanted: (found - wanted).square().mean(), 0.5),
+        (lambda found, wanted: (found - wanted).abs().mean(), 0.5),
+        (lambda found, wanted: (found - (2 * wanted - 1)).square().mean(), 0.0),
+        (lambda found, wanted: (1 - found * (2 * wanted - 1)).relu().mean(), 0.0),
+    ],
+    ids=["squares", "distances", "squares to signs", "hinge"],
+)
+def test_an_own_loss_tells_whether_linear_outputs_are_logits(loss, threshold):
+    first, other = noisy(80)
+    at = other.argsort(descending=True)  # so that the first samples have one class
+    outputs, labels = first[at].sigmoid(), (other[at] > 0).float()
+    found = measured_in_batches(outputs, labels, {"f1": BinaryF1Score()}, loss)
+    assert found["f1"] == pytest.approx(f1_score(labels, outputs > threshold))
+
+
 @pytest.mark.parametrize("loss", ["cross_entropy", own_cross_entropy])
 @pytest.mark.parametrize("squash", [torch.clone, torch.softmax, torch.log_softmax])
 def test_binary_metrics_take_two_outputs(loss, squash):
@@ -387,3 +405,14 @@ def test_masks_that_overlap_in_few_pixels_are_not_exclusive():
     masks = torch.zeros(2, 2, 8, 8)
     masks[:, 0], masks[:, 1, 0, 0] = 1, 1
     assert measured_in_batches(4 * masks - 2, masks, {"dice": DiceScore(2, average="macro")}, own_bce) == {"dice": 1}
+
+
+@pytest.mark.parametrize("foreground", [1, 255])
+def test_masks_of_0_and_255_get_a_warning(foreground, caplog):
+    forget_warnings()
+    logits, other = noisy(6, 1, 8, 8)
+    labels = (other > 0).float() * foreground
+    labels[:3] = 0
+    labels[:, :, 0] = 255
+    measured_in_batches(logits, labels, {"dice": DiceScore(1, average="macro")}, own_bce)
+    assert ("metric 'dice': the masks hold only 0 and 255" in caplog.text) == (foreground == 255)

@@ -28,7 +28,7 @@ from rolecall.learn.pytorch.metric_inputs import probe_logits, takes_scores
 from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
 from rolecall.learn.pytorch.shared_state import find_shared_state
-from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_inputs
+from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_batch
 
 T = TypeVar("T")
 Epoch: TypeAlias = Callable[[int], Sequence[Indices]]
@@ -235,7 +235,7 @@ class Batching:
         """Return what starts a measurement. A user's own loss does not say if outputs are logits, so a trial does."""
         if loss.is_function and self._has_logits is None and len(data) and any(map(takes_scores, metrics.values())):
             try:
-                self._has_logits = self._try(data, probe_logits)
+                self._has_logits = self._try_batch(data, partial(probe_logits, loss.function))
             except Exception:  # such as outputs that are no tensor
                 self._has_logits = False
         return partial(Measurement, metrics, loss, has_logits=loss.is_function and bool(self._has_logits))
@@ -278,6 +278,9 @@ class Batching:
             raise ConfigError(type(self._module).__name__, problem, hint=hint)
 
     def _try(self, data: Dataset, trial: Callable[[nn.Module, Inputs], T]) -> T:
+        return self._try_batch(data, lambda module, inputs, _: trial(module, inputs))
+
+    def _try_batch(self, data: Dataset, trial: Callable[[nn.Module, Inputs, Any], T]) -> T:
         """Return the result of a trial with a copy of the module and a few samples, or raise its first error.
 
         Samples of different sizes, and modules that are written for one at a time, work only in smaller batches.
@@ -286,7 +289,8 @@ class Batching:
 
         def attempt(count: int) -> T:
             with self._trial_copy() as module:
-                return trial(module, self._sample(data, module, count))
+                inputs, targets = sample_batch(data, module, count)
+                return trial(module, self.known_repairs.apply(inputs), targets)
 
         try:
             return attempt(8)
@@ -297,7 +301,7 @@ class Batching:
             raise
 
     def _sample(self, data: Dataset, module: nn.Module, count: int) -> Inputs:
-        return self.known_repairs.apply(sample_inputs(data, module, count))
+        return self.known_repairs.apply(sample_batch(data, module, count)[0])
 
     def _trial_copy(self) -> AbstractContextManager[nn.Module]:
         """Give a copy of the module on the chosen device: some layers have no kernel for the processor."""

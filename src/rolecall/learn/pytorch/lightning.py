@@ -393,7 +393,7 @@ def _plain_names(logged: Mapping[str, Any]) -> dict[str, float]:
             plain = plain.removeprefix(f"{stage}_").removeprefix(f"{stage}/")
         plain = "accuracy" if plain == "acc" else plain
         if (number := as_number(value)) is not None:
-            found[name if plain in found else plain] = number
+            found[name if plain in found or plain in logged else plain] = number
     return found
 
 

@@ -111,6 +111,9 @@ class Measurement:
     def _compute(self) -> dict[str, float]:
         for name in (name for name, each in self._objects.items() if each.guesses.all()):
             warn_once(f"metric {name!r}: {_MIXED}.")
+        for name in (name for name, each in self._objects.items() if each.largest_labels == {0, 255}):
+            problem = "the masks hold only 0 and 255, and pixels of 255 are left out"
+            warn_once(f"metric {name!r}: {problem}. If these are the foreground, divide the masks by 255.")
         found = {name: _called(name, partial(compute_value, each.metric)) for name, each in self._objects.items()}
         for name, metric in self._functions.items():  # each gets its own copy, to which it may write
             outputs, targets = zip(*self._batches, strict=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from contextlib import suppress
 from typing import Any, Final
 
 import numpy as np
@@ -11,7 +12,7 @@ from torch import nn
 
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.pytorch.internals import tree_map_only
-from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, find_class_dim, scores
+from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, Loss, find_class_dim, scores
 from rolecall.learn.pytorch.metric_states import find_library_class, get_task, list_operands, needs_bins, squash_scores
 from rolecall.learn.pytorch.metric_values import widen_regression
 from rolecall.learn.pytorch.reading import HALF_PRECISION, Inputs, run
@@ -38,6 +39,8 @@ class MetricCopy:
             self.metric.cpu()  # its state has to be where the batches are, and clients may have different devices
         self.guesses = np.zeros(2, np.int64)
         """How many batches were taken for logits, and how many for probabilities."""
+        self.largest_labels: set[float] = set()
+        """The largest label of each batch of binary masks, and the largest below 255."""
         self._has_logits, self._operands = has_logits, list_operands(self.metric)
         self._task, self._is_regression = get_task(self.metric), widen_regression(self.metric)
         kind = find_library_class(metric)
@@ -109,6 +112,7 @@ class MetricCopy:
             counted = (counted & (wanted > 0)).any(1, keepdim=True)
             masks = [_encode_one_hot(each.argmax(1), found.shape[1]) for each in (found, wanted)]
         else:
+            self.largest_labels |= {float(wanted.max()), float(wanted.where(wanted < 255, 0).max())}
             masks = [found > (0 if self._are_logits(found) else 0.5), wanted > 0.5]
         if classes == 2 and found.shape[1] == 1:
             masks = [torch.cat([~mask, mask], 1) for mask in masks]
@@ -122,10 +126,21 @@ def takes_scores(metric: object) -> bool:
     return get_task(metric) is not None or _takes_masks(metric)
 
 
-def probe_logits(module: nn.Module, inputs: Inputs) -> bool:
-    """Return whether the outputs of a module come straight from linear or convolutional layers."""
+def probe_logits(loss: Loss, module: nn.Module, inputs: Inputs, targets: Any) -> bool:
+    """Return whether outputs come straight from linear or convolutional layers, and are not fitted to the labels."""
     with PrivateRandom(0).drawing(once=True), torch.enable_grad():
-        return _is_linear(scores(run(module.eval(), inputs)).grad_fn)
+        outputs = scores(run(module.eval(), inputs))
+        return _is_linear(outputs.grad_fn) and not _fits_labels(loss, outputs, targets)
+
+
+def _fits_labels(loss: Loss, outputs: torch.Tensor, targets: Any) -> bool:
+    """Return whether the label 0 costs less at the output 0 than at -1, as with least squares but no loss of logits."""
+    with suppress(Exception):  # such as a loss that needs both classes
+        at_zero, below = (
+            copy.deepcopy(loss)(torch.full_like(outputs, value), torch.zeros_like(targets)) for value in (0, -1)
+        )
+        return bool(at_zero < below and not at_zero.isclose(below))
+    return False
 
 
 def _is_linear(node: Any) -> bool:

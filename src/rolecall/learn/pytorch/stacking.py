@@ -38,7 +38,7 @@ from rolecall.learn.pytorch.module_pool import PLAIN, ModulePool
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed, Steering, Steps
 from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
 from rolecall.learn.pytorch.technique import Technique
-from rolecall.learn.pytorch.training import Batch, one_thread, sample_inputs
+from rolecall.learn.pytorch.training import Batch, one_thread, sample_batch
 
 STACK_BYTES: Final = 16 << 20
 """Size of the parameters of one stack at most: larger ones leave the processor's cache, and gain nothing."""
@@ -172,7 +172,7 @@ def _may_pad(client: ClientTraining) -> bool:
     if type(client.data) not in known:
         known[type(client.data)] = False
         with suppress(Exception), model.copies.trial_copy(device_here(model.device)) as module:
-            known[type(client.data)] = _treats_samples_alone(module, sample_inputs(client.data, module, count=5))
+            known[type(client.data)] = _treats_samples_alone(module, sample_batch(client.data, module, count=5)[0])
     return known[type(client.data)]
 
 

@@ -433,10 +433,10 @@ def outputs(module: nn.Module, data: Dataset, *, stream: DrawStream, technique: 
     return (found.float() if found.dtype == torch.bfloat16 else found).numpy()
 
 
-def sample_inputs(data: Dataset, module: nn.Module, count: int) -> Inputs:
-    """Return the inputs of the first samples, some of them again where there are fewer, to try a module with."""
+def sample_batch(data: Dataset, module: nn.Module, count: int) -> tuple[Inputs, Any]:
+    """Return the first inputs and targets, some of them again where there are fewer, to try a module with."""
     with PrivateRandom(0).drawing(once=True) if isinstance(data, ItemDataset) else nullcontext():
-        return BatchReader(data, module).read(np.arange(count) % len(data))[0]
+        return BatchReader(data, module).read(np.arange(count) % len(data))
 
 
 class _Mean:
