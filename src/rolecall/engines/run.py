@@ -178,6 +178,9 @@ async def run(
         resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
     if resume is not None and seed is None and not isinstance(app, Deployment):
         seed = await anyio.to_thread.run_sync(seed_of, resume, checkpoints)
+        if isinstance(app, App) and app.seed not in (None, seed):
+            text = "resume: the application's seed is %d, but the checkpoint's seed, %d, holds. %s."
+            logger.warning(text, app.seed, seed, "Give each seed its own directory of checkpoints")
     if isinstance(app, Deployment) and seed is None and heartbeat_timeout_s is None and not (overrides or on_failure):
         deployed = app
     else:

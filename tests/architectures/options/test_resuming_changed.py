@@ -67,6 +67,65 @@ def test_other_personal_layers_are_named_before_the_updates_fail(tmp_path, caplo
     assert "exchanges other layers than before, such as '2.bias'" in caplog.text
 
 
+@pytest.mark.parametrize("head", [nn.Identity(), nn.Linear(2, 1)], ids=["removed", "resized"])
+def test_a_changed_personal_layer_is_named_before_the_training_fails(head, tmp_path, caplog):
+    def make(last):
+        return TorchModel(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2), last), loss="mse", local="[12].*")
+
+    train(fedavg, tmp_path, 1, make(nn.Linear(2, 2)))
+    train(fedavg, tmp_path, 2, make(nn.Linear(2, 2)))
+    assert "personal layer" not in caplog.text
+    with pytest.raises(RolecallError):
+        train(fedavg, tmp_path, 3, make(head))
+    assert "personal layer '2.bias'" in caplog.text
+
+
+@pytest.mark.parametrize("seed", [None, 1, 2])
+def test_another_seed_of_the_application_gets_a_warning(seed, tmp_path, caplog):
+    train(fedavg, tmp_path, 1)
+    rc.run_sync(fedavg.app(make_model(), SITES, rounds=2, seed=seed), engine="sim", checkpoints=tmp_path, resume="last")
+    assert ("the application's seed is 2, but the checkpoint's seed, 1, holds" in caplog.text) == (seed == 2)
+
+
+def count_with(directory, rounds, *, is_nested, **fields):
+    """Run a role that adds 1 to each of these fields in each round; values are their names in the checkpoint."""
+    counters = [(name, int, msgspec.field(default=0, name=saved)) for name, saved in fields.items()]
+    inner = msgspec.defstruct("Inner", [("other", int, 0), *counters])
+    parts = [("parts", dict[str, list[inner]], msgspec.field(default_factory=lambda: {"a": [inner()]}))]
+
+    class Counter(rc.Role):
+        state = rc.State(msgspec.defstruct("Counts", [("round", int, 0), *(parts if is_nested else counters)]))
+
+        async def main(self):
+            while self.state.round < rounds:
+                await self.safe_point()
+                holder = self.state.parts["a"][0] if is_nested else self.state
+                for name in fields:
+                    setattr(holder, name, getattr(holder, name) + 1)
+                self.state.round += 1
+                self.log(**{name: getattr(holder, name) for name in fields})
+
+    app = rc.App(name="counting", nodes={"a": rc.NodeSpec()}, roles={"a": {"counter": rc.RoleSpec(Counter)}})
+    return rc.run_sync(app, checkpoints=directory, resume="last")
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_renamed_field_of_a_state_is_refused_unless_it_keeps_its_saved_name(is_nested, tmp_path):
+    count_with(tmp_path, 5, is_nested=is_nested, old="old")
+    with pytest.raises(ConfigError, match=r"a/counter has 'old' in (Counts|Inner), which now has 'new' instead"):
+        count_with(tmp_path, 6, is_nested=is_nested, new="new")
+    assert count_with(tmp_path, 6, is_nested=is_nested, new="old").last("new") == 6
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_state_may_gain_a_field_and_lose_one_with_a_warning(is_nested, tmp_path, caplog):
+    count_with(tmp_path, 1, is_nested=is_nested, a="a")
+    assert count_with(tmp_path, 2, is_nested=is_nested, a="a", b="b").last("a") == 2
+    assert "dropped" not in caplog.text
+    assert count_with(tmp_path, 3, is_nested=is_nested, b="b").last("b") == 2
+    assert "no longer has 'a', which is dropped" in caplog.text
+
+
 @pytest.mark.parametrize(
     ("builder", "options"), [(fedavg, {}), (prsgd, {}), (fedbuff, {"buffer_size": 4})], ids=["rounds", "group", "async"]
 )

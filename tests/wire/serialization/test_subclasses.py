@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
 
 import msgspec
 import numpy as np
@@ -184,3 +184,37 @@ class Box(msgspec.Struct, Generic[T]):
 @pytest.mark.parametrize("hint", [Box[Point], Box[Point] | None])
 def test_a_subclass_in_a_generic_struct_arrives_whole(hint):
     assert decode(encode(Box(Place(1, "here")), hint), hint) == Box(Place(1, "here"))
+
+
+class Crate(Box[T]):
+    corner: Point
+
+
+class Link(NamedTuple):
+    point: Point
+    next: Link | None = None
+
+
+class Entry(TypedDict, total=False):
+    count: int
+    point: Point
+    inner: list[Entry]
+
+
+HERE = Place(1, "here")
+
+
+@pytest.mark.parametrize(
+    ("value", "hint"),
+    [
+        (Link(HERE, Link(Place(2, "there"))), Link),
+        (Link(HERE), Link | None),
+        ({"point": HERE, "inner": [{"count": 1}, {"point": HERE}]}, Entry),
+        (Crate(HERE, HERE), Box[Point]),
+        (Crate(Point(1), HERE), Box[Point] | None),
+        (Crate(("a", 1), Point(1)), Box[tuple[str, int]]),
+    ],
+    ids=range(6),
+)
+def test_named_tuples_typed_dicts_and_generic_subclasses_keep_their_contents(value, hint):
+    assert same(decode(encode(value, hint), hint), value)

@@ -13,10 +13,11 @@ from rolecall.core.annotations import members_of
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
+from rolecall.core.randomness import is_packaged
 from rolecall.core.role import CombinedStates, OptionalState, Role, State, combine_states
 from rolecall.engines.node.reports import TypedValue
 from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
-from rolecall.wire.serialization.subclasses import split
+from rolecall.wire.serialization.subclasses import find_lost_fields, split
 
 logger = logging.getLogger(__name__)
 
@@ -25,13 +26,14 @@ class _SavedFields(msgspec.Struct):
     state: dict[str, msgspec.Raw] | None
 
 
+class _SavedState(msgspec.Struct):
+    state: msgspec.Raw
+
+
 def read_snapshot(saved: TypedValue, role: RoleId, role_class: type[Role]) -> RoleSnapshot[Any, Any]:
     """Return a snapshot; an `OptionalState` that it lacks starts empty, and one that the class lacks is dropped."""
-    kind, where = snapshot_type(role_class), f"{role}: state"
     before, now = _find_declaration(role_class, _list_fields(saved)), declarations(role_class).state
-    if before is not now:
-        kind = RoleSnapshot[before and before.type, get_args(kind)[1]]  # type: ignore[misc]
-    snapshot: RoleSnapshot[Any, Any] = saved.of_type(kind, where)
+    snapshot = _decode(saved, role, role_class, before)
     if before is now:
         return snapshot
     states = SimpleNamespace(**{name: each.fresh(role_class) for name, each in OptionalState.declared.items()})
@@ -41,7 +43,7 @@ def read_snapshot(saved: TypedValue, role: RoleId, role_class: type[Role]) -> Ro
 
 
 def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None) -> None:
-    """Raise `ConfigError`, or the known `cause`, if a role lacks a saved state or has one that was not saved."""
+    """Raise `ConfigError`, or the known `cause`, if the states of a role or their fields are not the saved ones."""
     before = _list_fields(saved)
     if not before or (declared := _find_declaration(role_class, before)) is None:
         return
@@ -55,6 +57,30 @@ def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], 
         raise cause or ConfigError("resume", problem, hint=hint)
     if unused := [name for name in unused if name != "ledger"]:  # `old_ledgers` migrates that one
         logger.warning("resume: %s no longer has the state %s, which is dropped", role, ", ".join(unused))
+    whole = msgspec.msgpack.decode(split(saved.list_segments()[0])[1], type=_SavedState).state
+    for cls, lost, new in dict.fromkeys(find_lost_fields(_decode(saved, role, role_class, declared).state, whole)):
+        _report_lost_fields(role, cls, lost, new)
+
+
+def _report_lost_fields(role: RoleId, cls: type, lost: str, new: str) -> None:
+    """Refuse what looks like a renamed field, whose value would be reset; rolecall's own classes migrate theirs."""
+    if is_packaged(cls) or issubclass(cls, CombinedStates):
+        return
+    if new and not any(base.__module__.startswith("rolecall.") for base in cls.__mro__):
+        problem = f"the saved state of {role} has {lost} in {cls.__name__}, which now has {new} instead"
+        hint = "Keep the saved field. To rename it in a struct, write `new: int = msgspec.field(default=0, name='old')`"
+        raise ConfigError("resume", problem, hint=hint)
+    logger.warning("resume: %s of %s no longer has %s, which is dropped", cls.__name__, role, lost)
+
+
+def _decode(
+    saved: TypedValue, role: RoleId, role_class: type[Role], state: State[Any] | None
+) -> RoleSnapshot[Any, Any]:
+    kind = snapshot_type(role_class)
+    if state is not declarations(role_class).state:
+        kind = RoleSnapshot[state and state.type, get_args(kind)[1]]  # type: ignore[misc]
+    snapshot: RoleSnapshot[Any, Any] = saved.of_type(kind, f"{role}: state")
+    return snapshot
 
 
 def _list_fields(saved: TypedValue) -> tuple[str, ...]:

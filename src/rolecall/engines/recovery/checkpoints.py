@@ -526,7 +526,13 @@ def _check_layers(model: Any, role: RoleId, role_class: type[Role], saved: Tenso
     from rolecall.learn.frozen import NEW_RUN, require_still_trained  # numpy is slow to import
     from rolecall.learn.model import NO_TENSORS, personal
 
-    require_still_trained(model, personal(NO_TENSORS, saved) if is_memory else saved, role, role_class)
+    saved = personal(NO_TENSORS, saved) if is_memory else saved
+    require_still_trained(model, saved, role, role_class)
+    if is_memory and saved and getattr(model, "has_personal_layers", False) and hasattr(model, "whole"):
+        shapes = {entry.name: entry.shape for entry in model.whole(model.parameters()).spec}
+        if other := [entry.name for entry in saved.spec if shapes.get(entry.name) != entry.shape]:
+            text = "resume: the model of %s lacks its saved personal layer %r or has resized it, so it may fail. %s."
+            logger.warning(text, role, min(other), NEW_RUN)
     if not is_memory and hasattr(model, "whole") and (names := saved.keys() ^ model.parameters().keys()):
         text = "resume: the model of %s exchanges other layers than before, such as %r, so its updates may fail. %s."
         logger.warning(text, role, min(names), NEW_RUN)

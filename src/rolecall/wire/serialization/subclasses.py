@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, TypeAlias, get_args, get_origin
 
@@ -33,6 +34,7 @@ Search: TypeAlias = Callable[[Any], Names | None]
 """Returns the names that have to go with a value, if any have."""
 
 _COLLECTIONS = (list, tuple, set, frozenset, Mapping)
+_MOST_COMPARED = 16
 _CODE = 3  # of the extension
 _HEAD = b"\xc9"  # an extension with its length in 4 bytes
 _pack = msgspec.msgpack.Encoder().encode
@@ -89,6 +91,8 @@ def _search_in(info: inspect.Type) -> Search | None:
         case inspect.TupleType(item_types=items):
             searches = [_search_in(item) for item in items]
             return partial(_in_tuple, searches) if any(searches) else None
+        case inspect.NamedTupleType() | inspect.TypedDictType():
+            return partial(_in_record, info.cls)
         case inspect.UnionType(types=members):
             found = [search for member in members if (search := _search_in(member)) is not None]
             return partial(_in_union, found) if found else None
@@ -113,6 +117,14 @@ def _in_tuple(searches: Sequence[Search | None], value: Any) -> Names | None:
     return gathered((i, s(v)) for i, (s, v) in enumerate(zip(searches, value, strict=False)) if s is not None)
 
 
+def _in_record(hint: Any, value: Any) -> Names | None:
+    """Search a `NamedTuple` or a `TypedDict`; its fields are looked up here, since they may refer to it."""
+    searches = _search_fields(hint)
+    if isinstance(value, Mapping):
+        return gathered((key, search(value[key])) for key, search in searches.items() if search and key in value)
+    return _in_tuple([*searches.values()], value)
+
+
 def _in_union(searches: Sequence[Search], value: Any) -> Names | None:
     if _is_object(type(value)):
         generic = (search for search in searches if getattr(search, "func", None) is _in_generic)
@@ -122,7 +134,13 @@ def _in_union(searches: Sequence[Search], value: Any) -> Names | None:
 
 def _in_generic(hint: Any, value: Any) -> Names | None:
     """Search with the declared type arguments, such as a snapshot's state, which the value's class does not have."""
-    return _in_object(value, hint if type(value) is get_origin(hint) else None)
+    if type(value) is get_origin(hint):
+        return _in_object(value, hint)
+    own = _in_object(value)
+    if own is None or not isinstance(value, get_origin(hint)):
+        return own
+    inherited = _in_object(value, hint)
+    return Names(own.name, (inherited.parts if inherited else {}) | own.parts)
 
 
 def _in_object(value: Any, hint: Any = None) -> Names | None:
@@ -144,13 +162,18 @@ def _class(hint: Any) -> tuple[str | None, tuple[tuple[str, str, Search], ...]]:
     """Return the name of a class if it has bases that may be declared in its place, and its fields with objects."""
     if not _is_object(cls := get_origin(hint) or hint):
         return None, ()
+    fields = tuple((_fields(cls)[key], key, search) for key, search in _search_fields(hint).items() if search)
+    return _name_of(cls) if any(map(_is_object, cls.__mro__[1:])) else None, fields
+
+
+@lru_cache(maxsize=4_096)
+def _search_fields(hint: Any) -> dict[str, Search | None]:
+    """Return the search for each field of a class, by its name on the wire."""
     try:
         info: Any = inspect.type_info(hint)
-        searches = [(field.name, field.encode_name, _search_in(field.type)) for field in info.fields]
+        return {field.encode_name: _search_in(field.type) for field in info.fields}
     except (TypeError, NameError):  # no decoder takes it either
-        searches = []
-    derived = any(map(_is_object, cls.__mro__[1:]))
-    return _name_of(cls) if derived else None, tuple((f, key, s) for f, key, s in searches if s is not None)
+        return {}
 
 
 # ------------------------------------------------------------------------------------------------- on the way in
@@ -170,11 +193,29 @@ def restored(value: Any, packed: msgspec.Raw | bytes | memoryview, names: Names,
         _require_whole(value, packed, names, path)
     elif names.parts:
         for step, key, shown, part in list(_parts(value, packed, names.parts)):
-            inner = getattr(value, key) if isinstance(step, str) else value[key]
+            inner = _get_part(value, key)
             found = restored(inner, part, names.parts[step], read, path + shown)
             if found is not inner:
                 value = _with(value, key, found)
     return value
+
+
+def find_lost_fields(value: Any, packed: Any) -> Iterator[tuple[type, str, str]]:
+    """Yield each class in a decoded value that lacks fields of `packed`, with those and the ones that only it has.
+
+    Of a long collection, the first items stand for all.
+    """
+    steps: Iterable[str | int] = ()
+    if _is_object(cls := type(value)):
+        steps = _fields(cls)
+        if lost := _unknown_fields(cls, packed):
+            saved = steps if _is_array(cls) else _dict.decode(packed)
+            yield cls, lost, ", ".join(repr(key) for key in _fields(cls) if key not in saved)
+    elif isinstance(value, dict | list | tuple):
+        steps = range(_MOST_COMPARED)
+    for _, key, _, part in _parts(value, packed, steps):
+        with suppress(msgspec.ValidationError):  # a `__post_init__` has replaced it with something else
+            yield from find_lost_fields(_get_part(value, key), part)
 
 
 def _require_whole(value: Collection[Any], packed: Any, names: Names, path: str) -> None:
@@ -202,14 +243,24 @@ def _of_its_class(value: Any, packed: Any, name: str, read: Read, path: str) -> 
     lost = _unknown_fields(found or declared, packed)
     if lost:
         advice = "import its module where the receiving role is defined"
+        advice += ", or undo a change of its name" if found is None else ", with these fields"
         raise _mismatch(declared, f"{name}, which would lose {lost}: {advice}", path)
     if found is None:
         return value
     try:
-        return read(packed, found)
+        whole = read(packed, found)
     except msgspec.ValidationError as error:
         problem, _, inside = str(error).partition(" - at `$")
         raise msgspec.ValidationError(f"{problem} - at `{path}{inside or '`'}") from None
+    if getattr(found, "__parameters__", ()):  # only the declared class was decoded with its type arguments
+        for field in _fields(declared).values():
+            if _get_annotation(found, field) is _get_annotation(declared, field):
+                _with(whole, field, getattr(value, field))
+    return whole
+
+
+def _get_annotation(cls: type, field: str) -> Any:
+    return next(own[field] for base in cls.__mro__ if field in (own := getattr(base, "__annotations__", {})))
 
 
 def _subclasses(cls: type) -> Iterator[type]:
@@ -243,10 +294,17 @@ def _parts(value: Any, packed: Any, steps: Iterable[str | int]) -> Iterator[tupl
                 yield str(step), known[str(step)], f".{step}" if places is None else f"[{place}]", raw[place]
     elif isinstance(value, dict | list | tuple):
         keys = list(value) if isinstance(value, dict) else range(len(value))
-        raws = list(_dict.decode(packed).values()) if isinstance(value, dict) else _list.decode(packed)
+        by_key = _dict.decode(packed) if isinstance(value, dict) else {}
+        raws = list(by_key.values()) if isinstance(value, dict) else _list.decode(packed)
         for step in steps:
             if isinstance(step, int) and 0 <= step < min(len(keys), len(raws)):
                 yield step, keys[step], "[...]" if isinstance(value, dict) else f"[{step}]", raws[step]
+            elif isinstance(step, str) and step in by_key and step in value:  # of a `TypedDict`
+                yield step, step, f".{step}", by_key[step]
+
+
+def _get_part(whole: Any, key: Any) -> Any:
+    return getattr(whole, key) if _is_object(type(whole)) else whole[key]
 
 
 def _with(whole: Any, key: Any, part: Any) -> Any:
@@ -254,7 +312,7 @@ def _with(whole: Any, key: Any, part: Any) -> Any:
     if isinstance(whole, msgspec.Struct):
         msgspec.structs.force_setattr(whole, key, part)
     elif isinstance(whole, tuple):
-        return (*whole[:key], part, *whole[key + 1 :])
+        return getattr(whole, "_make", tuple)((*whole[:key], part, *whole[key + 1 :]))
     elif isinstance(whole, list | dict):
         whole[key] = part
     else:
