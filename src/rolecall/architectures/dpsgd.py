@@ -9,7 +9,7 @@ are symmetric, so mixing preserves the mean of all models.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, Unpack
 
@@ -45,8 +45,9 @@ from rolecall.architectures.base.peers.sharing import (
 )
 from rolecall.architectures.base.privacy.building import AnySecure
 from rolecall.architectures.base.privacy.secure_peers import MASKED_MESSAGES, NeighbourSum
-from rolecall.architectures.base.tolerance import choose_rule
+from rolecall.architectures.base.tolerance import choose_rule, has_own_hook
 from rolecall.architectures.base.training.releasing import holds_tensors
+from rolecall.core import notices
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.randomness import is_packaged
@@ -115,6 +116,8 @@ class DPSGDNode(SharingPeer, GraphPeer):
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client", "on_server", "on_result")
     state = rc.State(DPSGDState)
     _awaited: tuple[rc.RoleId, ...] = ()
+    _missed: tuple[int, Collection[rc.RoleId]] = -1, ()
+    """A round and its late senders, whose messages must not count for a further mixing in it."""
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         mine = await self.share(params, round)
@@ -140,6 +143,10 @@ class DPSGDNode(SharingPeer, GraphPeer):
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
         """Wait for the current neighbours' models of a round, and return those that can be averaged with `like`."""
         found = await self.collected(round)
+        if self._missed[0] == round:
+            found = {who: found[who] for who in found if who not in self._missed[1]}
+        if len(found) < len(self._awaited):
+            self._missed = round, {*self._awaited} - found.keys()
         valid = await self._read_models(found, like, round)
         if type(self.sharing_method) is Full:
             return {who: SharedModel(round, valid[who], found[who].degree) for who in valid}
@@ -160,10 +167,11 @@ class DPSGDNode(SharingPeer, GraphPeer):
         if rule is not None:
             return await self._apply_rule(rule, own, models, mine.round)
         weights = self.mixing_weights(mine.degree, {who: other.degree for who, other in received.items()})
-        return await self._merge_read_models(own, models, weights[1:], partial(_weighted_mean, own, weights))
+        shares = weights if (total := round(sum(weights), 9)) in (0, 1) else [each / total for each in weights]
+        return await self._merge_read_models(own, models, shares[1:], partial(_weighted_mean, own, weights))
 
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:
-        """Return the node's own weight and that of each sender, given their numbers of neighbours."""
+        """Return the node's own weight and that of each sender, given their degrees; only the ratios count."""
         return metropolis_hastings(degree, list(degrees.values()))
 
     async def finish_round(self, params: Tensors) -> None:
@@ -173,6 +181,10 @@ class DPSGDNode(SharingPeer, GraphPeer):
 
     def check_sharing_method(self) -> None:
         _check_rule(self.neighbourhood_rule)
+        if self.neighbourhood_rule is not None and has_own_hook(type(self), "mixing_weights"):
+            notices.warn_once(f"{self._class_name}: `mixing_weights` has no effect on a rule. Remove one of them.")
+        if type(self.sharing_method) is not Full:
+            self._warn_of_empty_models("received")
         is_static = not isinstance(self.changing_graph, ChangingGraph)
         self.require_sharing(static_graph=is_static, lockstep=True, reliable=self.deadline_s is None)
 

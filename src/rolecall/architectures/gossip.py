@@ -117,6 +117,10 @@ class GossipNode(SharingPeer, takes="rounds local_steps batch_size lr test_every
         await self._wait_for_pushes(began_s)
         return await self.merge(params, await self.aggregator.fetch())
 
+    def check_sharing_method(self) -> None:
+        super().check_sharing_method()
+        self._warn_of_empty_models("merge")
+
     async def _wait_for_pushes(self, began_s: float) -> None:
         await anyio.sleep_until(began_s + self.period_s)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import cache
 from inspect import getattr_static
 from typing import Any, Final, TypeVar, cast
 
@@ -363,6 +364,12 @@ async def ask_optional(call: Callable[[], Awaitable[T]]) -> T | None:
 def overrides(role: rc.Role, base: type[rc.Role], names: Iterable[str]) -> bool:
     """Return whether a role, or one of its extensions, replaces any of these methods of a base class."""
     return any(getattr_static(role, name) is not getattr_static(base, name) for name in names)
+
+
+@cache
+def has_own_hook(role_class: type[rc.Role], *names: str) -> bool:
+    """Return whether a class of the user's defines one of these methods for a role."""
+    return any(name in vars(base) for base in role_class.__mro__ if not is_packaged(base) for name in names)
 
 
 def is_packaged_role(role: rc.Role) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import logging
 from abc import abstractmethod
 from collections.abc import Mapping
@@ -70,6 +69,7 @@ from rolecall.runtime.hosting.activity import ActivityProbe
 from rolecall.runtime.hosting.context import NodeOptions, Target
 from rolecall.runtime.hosting.pinning import is_pinned
 from rolecall.runtime.hosting.run_cache import RunCache
+from rolecall.runtime.hosting.state_copies import copy_state
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import portable as portable_error
@@ -486,7 +486,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         """Return the declared states of some roles."""
         found = self._states.declared(with_failed=True)
         return {
-            role: self.handed_over(copy.deepcopy(found[role].value), found[role].type, f"{role}: state")
+            role: self.handed_over(copy_state(found[role].value), found[role].type, f"{role}: state")
             for role in roles
             if role in found
         }

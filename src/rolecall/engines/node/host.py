@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -43,6 +42,7 @@ from rolecall.engines.node.shipments import Pieces
 from rolecall.engines.node.transfers import signature_of
 from rolecall.runtime.hosting.idle_nodes import IdleNodes
 from rolecall.runtime.hosting.node import Node
+from rolecall.runtime.hosting.state_copies import copy_state
 from rolecall.runtime.messaging.directory import DormantNodes
 from rolecall.runtime.messaging.failures import portable, to_wire
 from rolecall.wire import ArgsCodec
@@ -277,7 +277,7 @@ def _summarize_closed(role: RoleId, closed: ClosedRole) -> RoleState | None:
 
 def _encode_closed(role: RoleId, closed: ClosedRole) -> TypedValue | None:
     state = _read_closed(closed)
-    return None if state is None else TypedValue.encoded(copy.deepcopy(state.value), state.type, f"{role}: state")
+    return None if state is None else TypedValue.encoded(copy_state(state.value), state.type, f"{role}: state")
 
 
 _FOR_CLOSED: Final[dict[str, Callable[[RoleId, ClosedRole], object]]] = {

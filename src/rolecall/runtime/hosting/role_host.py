@@ -57,6 +57,7 @@ from rolecall.runtime.hosting.snapshot import RoleSnapshot as RoleSnapshot
 from rolecall.runtime.hosting.snapshot import load_snapshot as load_snapshot
 from rolecall.runtime.hosting.snapshot import save_snapshot as save_snapshot
 from rolecall.runtime.hosting.snapshot import snapshot_type as snapshot_type
+from rolecall.runtime.hosting.state_copies import copy_state
 from rolecall.runtime.hosting.unsaved import mark_unsaved, warn_of_open_streams, warn_of_unsaved, warn_of_waiting
 from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
@@ -645,7 +646,7 @@ class RoleInstance(ElementOwner):
         """Return a snapshot with element contents that have been captured already."""
         warn_of_unsaved(self.role, self.marks)
         kept = {name: getattr(self.role, name) for name in list_kept(type(self.role)) if name in vars(self.role)}
-        state, extra, kept = copy.deepcopy((self.state_value(), self.role.snapshot(), kept))
+        state, extra, kept = copy_state((self.state_value(), self.role.snapshot(), kept))
         return RoleSnapshot(state=state, extra=extra, draws=dict(self.draws), elements=contents, attributes=kept)
 
     def restore(self, snapshot: RoleSnapshot[Any, Any]) -> None:

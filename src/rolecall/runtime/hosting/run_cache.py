@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import re
 import sys
 import threading
@@ -18,6 +17,7 @@ from rolecall.core.ids import RoleId
 from rolecall.core.role import Role
 from rolecall.runtime.hosting.baselines import Baseline
 from rolecall.runtime.hosting.snapshot import RoleSnapshot, snapshot_type
+from rolecall.runtime.hosting.state_copies import copy_state
 from rolecall.runtime.messaging.tracing import TraceBuffer
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class ClosedRole(msgspec.Struct):
         if self.saved is msgspec.UNSET:
             made, saved = type(self.role), None
             declared = declarations(made).state
-            state = None if declared is None else copy.deepcopy(declared.read(self.role))  # it may be reopened
+            state = None if declared is None else copy_state(declared.read(self.role))  # it may be reopened
             if state is not None or self.draws:
                 snapshot = RoleSnapshot[Any, Any](state=state, extra=None, draws=self.draws or {})
                 saved = encode(snapshot, snapshot_type(made), f"{role}: state")

@@ -206,7 +206,8 @@ def find_lost_fields(value: Any, packed: Any) -> Iterator[tuple[type, str, str]]
     Of a long collection, the first items stand for all.
     """
     steps: Iterable[str | int] = ()
-    if _is_object(cls := type(value)):
+    cls: Any = type(value)
+    if _is_object(cls):
         steps = _fields(cls)
         if lost := _unknown_fields(cls, packed):
             saved = steps if _is_array(cls) else _dict.decode(packed)
@@ -237,7 +238,7 @@ def _mismatch(declared: type, found: str, path: str) -> msgspec.ValidationError:
 
 
 def _of_its_class(value: Any, packed: Any, name: str, read: Read, path: str) -> Any:
-    declared = type(value)
+    declared: Any = type(value)
     latest_first = reversed([*_subclasses(declared)])  # a notebook may have defined several of one name
     found = next((cls for cls in latest_first if _name_of(cls) == name), None)
     lost = _unknown_fields(found or declared, packed)

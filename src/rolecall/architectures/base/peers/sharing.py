@@ -12,9 +12,10 @@ from rolecall.architectures.base.building.needs import check_combination
 from rolecall.architectures.base.host import has_edges, merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.peer import Peer
-from rolecall.architectures.base.tolerance import Tolerant, is_packaged_role
+from rolecall.architectures.base.tolerance import Tolerant, has_own_hook, is_packaged_role
 from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.options import Configurable
 from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
@@ -123,6 +124,7 @@ class SharingPeer(SharingRole, Peer):
     sharing_method: Sharing | None = rc.element(optional=True)
     uses_sharing = True
     _has_other_averages: ClassVar[bool] = False
+    _has_encoded = False
 
     async def setup(self) -> None:
         await super().setup()
@@ -132,7 +134,11 @@ class SharingPeer(SharingRole, Peer):
         if self.has_sharing_method:
             await self._start_sharing(self.params)
         if not self._counts_merges:
-            return await super().main()
+            first = self.state.round
+            await super().main()
+            if self.has_sharing_method and first == 0 < self.state.round and not self._has_encoded:
+                warn_once(f"{self._class_name}: sharing= had no effect, since it has not called `encode_model`.")
+            return
         if self.state.round == 0:
             self.state.is_unmixed = has_edges(self)
         await super().main()
@@ -158,6 +164,15 @@ class SharingPeer(SharingRole, Peer):
         return not self._has_other_averages and is_packaged_role(self)
 
     @property
+    def _class_name(self) -> str:
+        return type(self).__name__.partition("+")[0]
+
+    def _warn_of_empty_models(self, hook: str) -> None:
+        if self.has_sharing_method and has_own_hook(type(self), hook):
+            problem = f"with sharing=, `{hook}` gets messages whose `params` are empty"
+            warn_once(f"{self._class_name}: {problem}. To change received models, use a transform.")
+
+    @property
     def has_sharing_method(self) -> bool:
         """Whether the peer uses a sharing method instead of sending its full model."""
         return self.sharing_method is not None
@@ -177,6 +192,7 @@ class SharingPeer(SharingRole, Peer):
             return None
         if self.state.sharing_state is None:
             await self._start_sharing(self.params)
+        self._has_encoded = True
         return await self._encode_shared(params, round)
 
     async def decode_models(
@@ -210,7 +226,7 @@ class SharingPeer(SharingRole, Peer):
         """Raise `ConfigError` if an override has merged models without the transforms, or without a rule."""
         if self._has_merged:
             return
-        problem = f"an override in {type(self).__name__.partition('+')[0]} bypasses"
+        problem = f"an override in {self._class_name} bypasses"
         for stage in ("on_server", "on_result"):
             if has_transforms(self, stage):
                 hint = "Call the overridden method with super(), or remove it"

@@ -10,10 +10,11 @@ import msgspec
 import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.server.combining import SamplingServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer, blend_statistics
 from rolecall.architectures.base.server.worker import Job, Push
+from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.running_mean import RunningMean
@@ -77,7 +78,7 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
         self._samples = 0
 
     def weigh(self, update: Push) -> float:
-        """Return the weight of a gradient in the mean."""
+        """Return the weight of a gradient relative to the others of its step; `on_update` can scale the gradient."""
         return 1.0
 
     def scale_lr(self, gradients: int) -> float:
@@ -102,6 +103,8 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     async def _step_if_due(self) -> None:
         if stalenesses := self._stalenesses:
             self._stalenesses = []
+            if has_own_hook(type(self), "weigh") and (len(stalenesses) == 1 or getattr(self, "update_rule", None)):
+                warn_once(self, None, "`weigh` has no effect on a rule or a step along one gradient. Use `on_update`.")
             lr = learn.lr_at(self.lr, self.state.round + 1)
             await self._step(lr, max(stalenesses), self.scale_lr(len(stalenesses)))
 
@@ -110,7 +113,8 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
 
     def _needs_whole_gradients(self) -> bool:
         """Return whether the server does more than average gradients, which shards could do part by part."""
-        return has_transforms(self, "on_server") or has_transforms(self, "on_result")
+        has_hook = has_own_hook(type(self), "on_update", "weigh", "fault")
+        return has_hook or has_transforms(self, "on_server") or has_transforms(self, "on_result")
 
     async def _combine_gradients(self) -> tuple[Tensors, Tensors] | None:
         """Return the gradient and the statistics for the next step, or None to skip it."""
@@ -174,7 +178,7 @@ class BarrierServer(GradientServer, SamplingServer):
         if self.update_rule is None:
             return await super()._combine_gradients()
         pushes, self._held = [self._held[who] for who in sorted(self._held)], {}
-        updates = [learn.Update(push.values.replace(push.buffers), push.samples, push.loss) for push in pushes]
+        updates = [learn.Update(p.values.replace(p.buffers), p.samples, p.loss, p.metrics) for p in pushes]
         found = await self._apply_rule(self.update_rule, updates, self.count_combined(len(self.progress.clocks)))
         if found is None:
             return None
