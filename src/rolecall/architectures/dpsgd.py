@@ -9,7 +9,7 @@ are symmetric, so mixing preserves the mean of all models.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, Unpack
 
@@ -116,8 +116,9 @@ class DPSGDNode(SharingPeer, GraphPeer):
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client", "on_server", "on_result")
     state = rc.State(DPSGDState)
     _awaited: tuple[rc.RoleId, ...] = ()
-    _missed: tuple[int, Collection[rc.RoleId]] = -1, ()
-    """A round and its late senders, whose messages must not count for a further mixing in it."""
+    _heard: tuple[rc.RoleId, ...] | None = None
+    _late: tuple[rc.RoleId, ...] = ()
+    """Those who missed an earlier mixing of this round, whose messages must not count for a further one."""
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         mine = await self.share(params, round)
@@ -132,7 +133,9 @@ class DPSGDNode(SharingPeer, GraphPeer):
 
     async def share(self, params: Tensors, round: int) -> SharedModel:
         """Send a model to the current neighbours, and return it with their number."""
-        self._has_merged = False
+        is_further = round == self._sent_round and self._heard is not None
+        self._late = (*self._late, *{*self._awaited}.difference(self._heard or ())) if is_further else ()
+        self._has_merged, self._heard = False, None
         encoded = await self.encode_model(params, round)
         neighbours = await self.neighbours_in(round)
         mine = SharedModel(round, params, len(neighbours))
@@ -142,11 +145,7 @@ class DPSGDNode(SharingPeer, GraphPeer):
 
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
         """Wait for the current neighbours' models of a round, and return those that can be averaged with `like`."""
-        found = await self.collected(round)
-        if self._missed[0] == round:
-            found = {who: found[who] for who in found if who not in self._missed[1]}
-        if len(found) < len(self._awaited):
-            self._missed = round, {*self._awaited} - found.keys()
+        found = {who: model for who, model in (await self.collected(round)).items() if who not in self._late}
         valid = await self._read_models(found, like, round)
         if type(self.sharing_method) is Full:
             return {who: SharedModel(round, valid[who], found[who].degree) for who in valid}
@@ -158,7 +157,9 @@ class DPSGDNode(SharingPeer, GraphPeer):
         """Return the models of a round; at the deadline, those that have arrived."""
         sources = await self.sources_in(round)
         self._awaited = sources.ids
-        return await self.collect_messages(self.models, round, sources, poll=partial(self.there, round))
+        found = await self.collect_messages(self.models, round, sources, poll=partial(self.there, round))
+        self._heard = (*(self._heard or ()), *found)
+        return found
 
     async def combine_models(self, mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
         """Return the weighted mean of what `share` and `received` returned, or what the rule makes of it."""
@@ -167,7 +168,8 @@ class DPSGDNode(SharingPeer, GraphPeer):
         if rule is not None:
             return await self._apply_rule(rule, own, models, mine.round)
         weights = self.mixing_weights(mine.degree, {who: other.degree for who, other in received.items()})
-        shares = weights if (total := round(sum(weights), 9)) in (0, 1) else [each / total for each in weights]
+        total = float(sum(weights))
+        shares = [float(each) / (1 if round(total, 9) in (0, 1) else total) for each in weights]
         return await self._merge_read_models(own, models, shares[1:], partial(_weighted_mean, own, weights))
 
     def mixing_weights(self, degree: int, degrees: Mapping[rc.RoleId, int]) -> list[float]:

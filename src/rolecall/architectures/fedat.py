@@ -96,11 +96,14 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     def candidates(self) -> Iterator[rc.RoleId]:
         timed = self.tiering.latencies_s
         # Search the idle clients only if there is one to find. An override of `may_start` may have held one back.
-        timing = len(self._timed_since_s) if type(self).may_start is FedATServer.may_start else 0
+        may_hold_back = type(self).may_start is not FedATServer.may_start
+        timing = 0 if may_hold_back else len(self._timed_since_s)
         has_untimed = len(self.progress.clocks) > len(timed) + timing
         for client in [client for client in self.clocks.idle if client not in timed] if has_untimed else ():
             self._timed_since_s[client] = anyio.current_time()
             yield client
+        if may_hold_back:
+            yield from sorted(client for current in self._open.values() for client in current.waiting)
         for number, tier in enumerate(self.tiering.tiers):
             if number not in self._open and (active := [client for client in tier.members if client in self.clocks]):
                 rng = self.rng(f"tier {number + 1}", tier.updates)
@@ -110,6 +113,10 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
 
     def assign(self, worker: rc.RoleId) -> Job:
         return Job(is_probe=worker in self._timed_since_s)
+
+    async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
+        timed = {who: msgspec.structs.replace(jobs[who], is_probe=True) for who in jobs if who in self._timed_since_s}
+        await super()._send_jobs(jobs | timed)  # also if an override of `assign` has made its own jobs
 
     async def on_update(self, worker: rc.RoleId, update: Push, staleness: int) -> None:
         if worker in self._timed_since_s:

@@ -49,7 +49,9 @@ class ClusterTrainer(PersonalTrainer):
     @rc.task
     async def choose_in_round(self, round: int, models: list[Tensors], preferred: int) -> int:
         """Choose, and note the round: a restart may bring back an earlier choice."""
-        index = await self.choose(models, preferred)
+        before, index = self.own.params, await self.choose(models, preferred)
+        if any(self.own.params is each for each in (before, *models)):  # else an override has made its own
+            self.own.params = models[index % len(models)]
         self.own.chosen_in = round
         return index
 

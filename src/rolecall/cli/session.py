@@ -127,6 +127,7 @@ class _Session:
         """Validate and run the application; write and show its summary."""
         from rolecall.cli.resuming import still_applicable
         from rolecall.engines.recording import Recording, describe_run
+        from rolecall.engines.recovery.checkpoints import warn_of_replaced_seed
         from rolecall.engines.run import check_membership, prepare, require_engine
         from rolecall.observe.run_directory import RunDirectory, RunOptions
 
@@ -137,6 +138,8 @@ class _Session:
         seed = resumed.seed if resumed is not None and settings.seed is None else settings.seed
         with relayed_warnings(self._keep_warning):
             loaded, last = load(), settings.last_run
+            if resumed is not None and settings.seed is None:
+                warn_of_replaced_seed(loaded, resumed.seed)
         if last is not None and seed is None:
             seed = last.read_seed()
         earlier, new = (

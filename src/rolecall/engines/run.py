@@ -41,7 +41,14 @@ from rolecall.engines.history import History as History
 from rolecall.engines.history import MissingMetricWatch
 from rolecall.engines.history import history_of as history_of
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
-from rolecall.engines.recovery.checkpoints import checkpoints_for, continue_time, find_checkpoint, seed_of, to_resume
+from rolecall.engines.recovery.checkpoints import (
+    checkpoints_for,
+    continue_time,
+    find_checkpoint,
+    seed_of,
+    to_resume,
+    warn_of_replaced_seed,
+)
 from rolecall.engines.recovery.resuming import restore_frozen
 from rolecall.observe.failures import causes
 from rolecall.observe.trace_recorder import record_trace
@@ -178,9 +185,8 @@ async def run(
         resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
     if resume is not None and seed is None and not isinstance(app, Deployment):
         seed = await anyio.to_thread.run_sync(seed_of, resume, checkpoints)
-        if isinstance(app, App) and app.seed not in (None, seed):
-            text = "resume: the application's seed is %d, but the checkpoint's seed, %d, holds. %s."
-            logger.warning(text, app.seed, seed, "Give each seed its own directory of checkpoints")
+        if isinstance(app, App):
+            warn_of_replaced_seed(app, seed)
     if isinstance(app, Deployment) and seed is None and heartbeat_timeout_s is None and not (overrides or on_failure):
         deployed = app
     else:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import TypedDict
+
 import msgspec
 import pytest
 import torch
@@ -84,7 +86,49 @@ def test_a_changed_personal_layer_is_named_before_the_training_fails(head, tmp_p
 def test_another_seed_of_the_application_gets_a_warning(seed, tmp_path, caplog):
     train(fedavg, tmp_path, 1)
     rc.run_sync(fedavg.app(make_model(), SITES, rounds=2, seed=seed), engine="sim", checkpoints=tmp_path, resume="last")
-    assert ("the application's seed is 2, but the checkpoint's seed, 1, holds" in caplog.text) == (seed == 2)
+    assert ("the saved seed 1 is used, and not the application's seed 2" in caplog.text) == (seed == 2)
+
+
+def with_state(directory, rounds, kind):
+    class Node(dpsgd.DPSGDNode):
+        state = rc.State(kind)
+
+    return train(dpsgd, directory, rounds, trainer=Node)
+
+
+def extend_state(*fields, **options):
+    return msgspec.defstruct("Own", fields, bases=(dpsgd.DPSGDState,), **options)
+
+
+def test_a_renamed_field_in_a_subclass_of_an_algorithms_state_is_refused(tmp_path):
+    with_state(tmp_path, 1, extend_state(("old", int, 0)))
+    with pytest.raises(ConfigError, match="has 'old' in Own, which now has 'new' instead"):
+        with_state(tmp_path, 2, extend_state(("new", int, 0)))
+
+
+def test_a_field_that_was_left_out_as_a_default_is_not_taken_for_a_new_one(tmp_path, caplog):
+    filled = ("a", list[int], msgspec.field(default_factory=lambda: [1]))
+    with_state(tmp_path, 1, extend_state(filled, ("b", int, 0), omit_defaults=True))
+    with_state(tmp_path, 2, extend_state(("b", int, 0), omit_defaults=True))
+    assert "no longer has 'a'" in caplog.text
+
+
+class Rate(msgspec.Struct):
+    lr: float
+
+
+class Best(msgspec.Struct):
+    loss: float
+
+
+class Notes(TypedDict):
+    best: Best
+
+
+def test_an_undeclared_key_of_a_typed_dict_is_not_taken_for_another(tmp_path):
+    state = extend_state(("notes", Notes, msgspec.field(default_factory=lambda: {"rate": Rate(1), "best": Best(2)})))
+    with_state(tmp_path, 1, state)
+    assert with_state(tmp_path, 2, state).resumed_round == 1
 
 
 def count_with(directory, rounds, *, is_nested, **fields):

@@ -257,17 +257,19 @@ def test_probabilities_beside_an_own_loss_stay_probabilities():
     [
         (lambda found, wanted: (found - wanted).square().mean(), 0.5),
         (lambda found, wanted: (found - wanted).abs().mean(), 0.5),
+        ("mse", 0.5),
         (lambda found, wanted: (found - (2 * wanted - 1)).square().mean(), 0.0),
         (lambda found, wanted: (1 - found * (2 * wanted - 1)).relu().mean(), 0.0),
     ],
-    ids=["squares", "distances", "squares to signs", "hinge"],
+    ids=["squares", "distances", "mse", "squares to signs", "hinge"],
 )
-def test_an_own_loss_tells_whether_linear_outputs_are_logits(loss, threshold):
+@pytest.mark.parametrize("spread", [torch.sigmoid, torch.clone])
+def test_a_loss_tells_whether_linear_outputs_are_logits(loss, threshold, spread):
     first, other = noisy(80)
     at = other.argsort(descending=True)  # so that the first samples have one class
-    outputs, labels = first[at].sigmoid(), (other[at] > 0).float()
-    found = measured_in_batches(outputs, labels, {"f1": BinaryF1Score()}, loss)
-    assert found["f1"] == pytest.approx(f1_score(labels, outputs > threshold))
+    outputs, labels = spread(first[at]), (other[at] > 0).float()
+    found = measured_in_batches(outputs, labels, {"f1": BinaryF1Score(), "auc": BinaryAUROC()}, loss)
+    assert found == pytest.approx({"f1": f1_score(labels, outputs > threshold), "auc": roc_auc_score(labels, outputs)})
 
 
 @pytest.mark.parametrize("loss", ["cross_entropy", own_cross_entropy])
@@ -376,7 +378,9 @@ def test_perplexity_is_not_computed_in_half_precision():
 def test_scores_that_are_read_in_two_ways_get_a_warning(caplog):
     forget_warnings()
     logits, other = noisy(80)
-    measured_in_batches(logits, (other > 0).float(), {"auc": BinaryAUROC()}, "mse")
+    model = TorchModel(nn.PReLU(), loss=own_bce, metrics={"auc": BinaryAUROC()})  # its last layer tells nothing
+    data = torch.utils.data.TensorDataset(logits[:, None], (other[:, None] > 0).float())
+    model.evaluate(model.parameters(), torch.utils.data.DataLoader(data, batch_size=1))
     assert "metric 'auc': torchmetrics took some batches for logits" in caplog.text
 
 

@@ -210,11 +210,22 @@ HERE = Place(1, "here")
         (Link(HERE, Link(Place(2, "there"))), Link),
         (Link(HERE), Link | None),
         ({"point": HERE, "inner": [{"count": 1}, {"point": HERE}]}, Entry),
+        ([HERE] * 4, Entry | list[Point]),
+        ({"point": Point(1), "other": HERE}, Link | dict[str, Point]),
         (Crate(HERE, HERE), Box[Point]),
         (Crate(Point(1), HERE), Box[Point] | None),
         (Crate(("a", 1), Point(1)), Box[tuple[str, int]]),
     ],
-    ids=range(6),
+    ids=range(8),
 )
 def test_named_tuples_typed_dicts_and_generic_subclasses_keep_their_contents(value, hint):
     assert same(decode(encode(value, hint), hint), value)
+
+
+class Step(NamedTuple):
+    number: int
+    loss: float
+
+
+def test_rows_without_objects_are_not_searched():
+    assert subclasses.search_for(list[Step]) is None

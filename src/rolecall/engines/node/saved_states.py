@@ -58,15 +58,16 @@ def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], 
     if unused := [name for name in unused if name != "ledger"]:  # `old_ledgers` migrates that one
         logger.warning("resume: %s no longer has the state %s, which is dropped", role, ", ".join(unused))
     whole = msgspec.msgpack.decode(split(saved.list_segments()[0])[1], type=_SavedState).state
-    for cls, lost, new in dict.fromkeys(find_lost_fields(_decode(saved, role, role_class, declared).state, whole)):
-        _report_lost_fields(role, cls, lost, new)
+    for cls, lost, gained in dict.fromkeys(find_lost_fields(_decode(saved, role, role_class, declared).state, whole)):
+        _report_lost_fields(role, cls, lost, gained)
 
 
-def _report_lost_fields(role: RoleId, cls: type, lost: str, new: str) -> None:
+def _report_lost_fields(role: RoleId, cls: type, lost: str, gained: tuple[str, ...]) -> None:
     """Refuse what looks like a renamed field, whose value would be reset; rolecall's own classes migrate theirs."""
     if is_packaged(cls) or issubclass(cls, CombinedStates):
         return
-    if new and not any(base.__module__.startswith("rolecall.") for base in cls.__mro__):
+    inherited = {name for base in cls.__mro__ if is_packaged(base) for name in getattr(base, "__struct_fields__", ())}
+    if new := ", ".join(repr(name) for name in gained if name not in inherited):
         problem = f"the saved state of {role} has {lost} in {cls.__name__}, which now has {new} instead"
         hint = "Keep the saved field. To rename it in a struct, write `new: int = msgspec.field(default=0, name='old')`"
         raise ConfigError("resume", problem, hint=hint)

@@ -442,6 +442,13 @@ def seed_of(resume: str | Path, directory: str | Path | None = None) -> int:
     return read_checkpoint(find_checkpoint(resume, directory)).seed
 
 
+def warn_of_replaced_seed(app: App, saved: int) -> None:
+    """Warn if an application has another seed than the saved one, with which it resumes."""
+    if app.seed not in (None, saved):
+        text = "resume: the saved seed %d is used, and not the application's seed %s. Give each seed its own directory."
+        logger.warning(text, saved, app.seed)
+
+
 def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> Path:
     """Return the file of a checkpoint: `last`, `best` or `failed` of `directory`, or a file itself.
 

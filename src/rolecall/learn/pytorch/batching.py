@@ -24,7 +24,7 @@ from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tr
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
 from rolecall.learn.pytorch.losses import Criterion
 from rolecall.learn.pytorch.measuring import Measurement, Metrics
-from rolecall.learn.pytorch.metric_inputs import probe_logits, takes_scores
+from rolecall.learn.pytorch.metric_inputs import Scale, probe_scale, takes_scores
 from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
 from rolecall.learn.pytorch.shared_state import find_shared_state
@@ -79,7 +79,7 @@ class Batching:
         self._needs_pairs = has_batch_norm(module) if True in own else None
         self._allows_channels_last: bool | None = None
         self._writes_constants: bool | None = None
-        self._has_logits: bool | None = None
+        self._scale: Scale | None = None
         self._found_head: str | None = None
         self._flops: dict[tuple[tuple[int, ...], ...], float | None] = {}
 
@@ -233,12 +233,12 @@ class Batching:
 
     def prepare_metrics(self, metrics: Metrics, loss: Criterion, data: Dataset) -> Callable[[], Measurement]:
         """Return what starts a measurement. A user's own loss does not say if outputs are logits, so a trial does."""
-        if loss.is_function and self._has_logits is None and len(data) and any(map(takes_scores, metrics.values())):
+        if loss.is_function and self._scale is None and len(data) and any(map(takes_scores, metrics.values())):
             try:
-                self._has_logits = self._try_batch(data, partial(probe_logits, loss.function))
+                self._scale = self._try_batch(data, partial(probe_scale, loss.function))
             except Exception:  # such as outputs that are no tensor
-                self._has_logits = False
-        return partial(Measurement, metrics, loss, has_logits=loss.is_function and bool(self._has_logits))
+                self._scale = "unknown"
+        return partial(Measurement, metrics, loss, scale=self._scale if loss.is_function else None)
 
     def count_flops(self, data: Dataset) -> float | None:
         """Return the operations of training on one sample, counted once for each shape; None if none can be counted."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import numpy as np
 import torch
@@ -18,6 +18,9 @@ from rolecall.learn.pytorch.metric_values import widen_regression
 from rolecall.learn.pytorch.reading import HALF_PRECISION, Inputs, run
 
 Pair = tuple[Any, Any]
+Scale = Literal["logits", "labels", "unknown"]
+"""What outputs are: logits, estimates of the labels 0 and 1 that may exceed these, or logits or probabilities."""
+_EDGE: Final = 1e-6
 _LAYERS: Final = ("Addmm", "Convolution", "Linear")
 _RESHAPING: Final = (
     "Cat", "Clone", "Mean", "Permute", "Reshape", "Select", "Slice", "Squeeze", "Stack", "ToCopy", "Transpose",
@@ -29,10 +32,10 @@ _RESHAPING: Final = (
 class MetricCopy:
     """A new copy of a user's metric object.
 
-    torchmetrics takes a batch of scores for probabilities if all are in [0, 1]. `has_logits` says that they are not.
+    torchmetrics takes a batch of scores for probabilities if all are in [0, 1]. `scale` may say what they are.
     """
 
-    def __init__(self, metric: Any, *, has_logits: bool) -> None:
+    def __init__(self, metric: Any, *, scale: Scale) -> None:
         self.metric = copy.deepcopy(metric)
         getattr(self.metric, "reset", lambda: None)()  # of what the user has measured with it
         if isinstance(self.metric, nn.Module):
@@ -41,7 +44,7 @@ class MetricCopy:
         """How many batches were taken for logits, and how many for probabilities."""
         self.largest_labels: set[float] = set()
         """The largest label of each batch of binary masks, and the largest below 255."""
-        self._has_logits, self._operands = has_logits, list_operands(self.metric)
+        self._scale, self._operands = scale, list_operands(self.metric)
         self._task, self._is_regression = get_task(self.metric), widen_regression(self.metric)
         kind = find_library_class(metric)
         self._is_known, self._is_perplexity = kind.__module__.startswith("torchmetrics."), kind.__name__ == "Perplexity"
@@ -84,6 +87,8 @@ class MetricCopy:
             found = found[:, 1] - found[:, 0] if are_logits else found[:, 1]
         elif self._task == "Multiclass" and isinstance(loss, Classes):
             are_logits = not _are_distributions(found)
+        elif self._scale == "labels" and self._task != "Multiclass":
+            found, are_logits = _confine(found), False
         else:
             are_logits = self._are_logits(found)
         if self._needs_bins:
@@ -93,7 +98,7 @@ class MetricCopy:
         return found
 
     def _are_logits(self, found: torch.Tensor) -> bool:
-        if self._has_logits:
+        if self._scale == "logits":
             return True
         is_within = _are_within(found)
         if self._task != "Multiclass" or hasattr(self.metric, "thresholds"):  # an argmax is the same either way
@@ -113,7 +118,7 @@ class MetricCopy:
             masks = [_encode_one_hot(each.argmax(1), found.shape[1]) for each in (found, wanted)]
         else:
             self.largest_labels |= {float(wanted.max()), float(wanted.where(wanted < 255, 0).max())}
-            masks = [found > (0 if self._are_logits(found) else 0.5), wanted > 0.5]
+            masks = [found > (0 if self._scale != "labels" and self._are_logits(found) else 0.5), wanted > 0.5]
         if classes == 2 and found.shape[1] == 1:
             masks = [torch.cat([~mask, mask], 1) for mask in masks]
         for operand in self._operands:
@@ -126,11 +131,13 @@ def takes_scores(metric: object) -> bool:
     return get_task(metric) is not None or _takes_masks(metric)
 
 
-def probe_logits(loss: Loss, module: nn.Module, inputs: Inputs, targets: Any) -> bool:
-    """Return whether outputs come straight from linear or convolutional layers, and are not fitted to the labels."""
+def probe_scale(loss: Loss, module: nn.Module, inputs: Inputs, targets: Any) -> Scale:
+    """Return what outputs are beside a user's loss, if they come straight from linear or convolutional layers."""
     with PrivateRandom(0).drawing(once=True), torch.enable_grad():
         outputs = scores(run(module.eval(), inputs))
-        return _is_linear(outputs.grad_fn) and not _fits_labels(loss, outputs, targets)
+        if not _is_linear(outputs.grad_fn):
+            return "unknown"
+        return "labels" if _fits_labels(loss, outputs, targets) else "logits"
 
 
 def _fits_labels(loss: Loss, outputs: torch.Tensor, targets: Any) -> bool:
@@ -170,6 +177,13 @@ def _takes_masks(metric: object) -> bool:
 
 def _are_scores(found: Any, wanted: Any) -> bool:
     return isinstance(found, torch.Tensor) and found.is_floating_point() and isinstance(wanted, torch.Tensor)
+
+
+def _confine(found: torch.Tensor) -> torch.Tensor:
+    """Return estimates within [0, 1]; unlike `clamp`, it keeps the order of those outside, which curves need."""
+    found = found.double()
+    low, high = _EDGE / (1 + _EDGE - found), 1 - _EDGE / (_EDGE + found)
+    return torch.where(found < _EDGE, low, torch.where(found > 1 - _EDGE, high, found))
 
 
 def _are_within(found: torch.Tensor) -> bool:

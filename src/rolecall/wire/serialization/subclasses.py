@@ -78,23 +78,25 @@ def _search(hint: Any) -> Search | None:
 _cached_search: Callable[[Any], Search | None] = lru_cache(maxsize=4_096)(_search)
 
 
-def _search_in(info: inspect.Type) -> Search | None:
+def _search_in(info: inspect.Type, outer: tuple[Any, ...] = ()) -> Search | None:
     match info:
         case inspect.Metadata(type=inner):
-            return _search_in(inner)
+            return _search_in(inner, outer)
         case inspect.StructType() | inspect.DataclassType():
             return partial(_in_generic, info.cls) if get_args(info.cls) else _in_object
         case inspect.CollectionType(item_type=item):  # a list, a tuple of any length, a set
-            return _each(_search_in(item))
+            return _each(_search_in(item, outer))
         case inspect.DictType(value_type=item):
-            return _each(_search_in(item))
+            return _each(_search_in(item, outer))
         case inspect.TupleType(item_types=items):
-            searches = [_search_in(item) for item in items]
+            searches = [_search_in(item, outer) for item in items]
             return partial(_in_tuple, searches) if any(searches) else None
         case inspect.NamedTupleType() | inspect.TypedDictType():
-            return partial(_in_record, info.cls)
+            is_needed = info.cls in outer or any(_search_in(each.type, (*outer, info.cls)) for each in info.fields)
+            kind = Mapping if isinstance(info, inspect.TypedDictType) else tuple
+            return partial(_in_record, info.cls, kind) if is_needed else None
         case inspect.UnionType(types=members):
-            found = [search for member in members if (search := _search_in(member)) is not None]
+            found = [search for member in members if (search := _search_in(member, outer)) is not None]
             return partial(_in_union, found) if found else None
         case _:
             return None
@@ -117,9 +119,9 @@ def _in_tuple(searches: Sequence[Search | None], value: Any) -> Names | None:
     return gathered((i, s(v)) for i, (s, v) in enumerate(zip(searches, value, strict=False)) if s is not None)
 
 
-def _in_record(hint: Any, value: Any) -> Names | None:
+def _in_record(hint: Any, kind: type, value: Any) -> Names | None:
     """Search a `NamedTuple` or a `TypedDict`; its fields are looked up here, since they may refer to it."""
-    searches = _search_fields(hint)
+    searches = _search_fields(hint) if isinstance(value, kind) else {}
     if isinstance(value, Mapping):
         return gathered((key, search(value[key])) for key, search in searches.items() if search and key in value)
     return _in_tuple([*searches.values()], value)
@@ -200,23 +202,32 @@ def restored(value: Any, packed: msgspec.Raw | bytes | memoryview, names: Names,
     return value
 
 
-def find_lost_fields(value: Any, packed: Any) -> Iterator[tuple[type, str, str]]:
-    """Yield each class in a decoded value that lacks fields of `packed`, with those and the ones that only it has.
+def find_lost_fields(value: Any, packed: Any) -> Iterator[tuple[type, str, tuple[str, ...]]]:
+    """Yield each class in a decoded value that lacks fields of `packed`, with those and the ones that it has gained.
 
     Of a long collection, the first items stand for all.
     """
     steps: Iterable[str | int] = ()
     cls: Any = type(value)
     if _is_object(cls):
-        steps = _fields(cls)
+        steps = () if hasattr(cls, "__post_init__") else _fields(cls)  # which may have replaced or reordered parts
         if lost := _unknown_fields(cls, packed):
-            saved = steps if _is_array(cls) else _dict.decode(packed)
-            yield cls, lost, ", ".join(repr(key) for key in _fields(cls) if key not in saved)
+            yield cls, lost, _list_gained_fields(value, packed)
     elif isinstance(value, dict | list | tuple):
         steps = range(_MOST_COMPARED)
-    for _, key, _, part in _parts(value, packed, steps):
-        with suppress(msgspec.ValidationError):  # a `__post_init__` has replaced it with something else
+    with suppress(msgspec.ValidationError):  # a tuple or a dict that has another form on the wire, as a custom type may
+        for _, key, _, part in _parts(value, packed, steps):
             yield from find_lost_fields(_get_part(value, key), part)
+
+
+def _list_gained_fields(value: Any, packed: Any) -> tuple[str, ...]:
+    """Return the fields of an object that would be in `packed` if its class had had them."""
+    cls: Any = type(value)
+    if _is_array(cls) or (issubclass(cls, msgspec.Struct) and cls.__struct_config__.omit_defaults):
+        return ()
+    saved = _dict.decode(packed)
+    missing = (name for key, name in _fields(cls).items() if key not in saved)
+    return tuple(name for name in missing if getattr(value, name, None) is not msgspec.UNSET)
 
 
 def _require_whole(value: Collection[Any], packed: Any, names: Names, path: str) -> None:
@@ -296,6 +307,8 @@ def _parts(value: Any, packed: Any, steps: Iterable[str | int]) -> Iterator[tupl
     elif isinstance(value, dict | list | tuple):
         keys = list(value) if isinstance(value, dict) else range(len(value))
         by_key = _dict.decode(packed) if isinstance(value, dict) else {}
+        if len(by_key) > len(keys):  # a `TypedDict` drops undeclared keys
+            by_key = {key: raw for key, raw in by_key.items() if key in value}
         raws = list(by_key.values()) if isinstance(value, dict) else _list.decode(packed)
         for step in steps:
             if isinstance(step, int) and 0 <= step < min(len(keys), len(raws)):

@@ -10,7 +10,7 @@ import msgspec
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.tolerance import RoundHooks
+from rolecall.architectures.base.tolerance import RoundHooks, has_own_hook
 from rolecall.architectures.base.training.local import (
     compute_gradient,
     count_samples,
@@ -21,6 +21,7 @@ from rolecall.architectures.base.training.model_needs import STEPS, ModelNeed
 from rolecall.architectures.base.training.trainers import Worker
 from rolecall.architectures.base.transforming import require_transformed, transform_change
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.options import check_values, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Differentiable, Gradient, LearningRate, Update, lr_at, mean_metrics, personal
@@ -156,7 +157,10 @@ class Replica(RoundHooks, Worker):
         return self.state.params
 
     async def gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient:
-        """Return the mean gradient at `params` of the batch with index `step`, from `data` or the node's own data."""
+        """Return the mean gradient at `params` of the batch with index `step`, from `data` or the node's own data.
+
+        Local steps do not call this method; an objective changes their gradients.
+        """
         data = self.data if data is None else data
         self._has_trained |= self.transforms_each_call
         with self.busy():
@@ -195,8 +199,10 @@ class Replica(RoundHooks, Worker):
         return epochs * count_samples(self.model, self.data, self.batch_size).steps_per_epoch
 
     async def run_local_steps(self, params: Tensors, round: int) -> Tensors:
-        """Return `params` after the local steps or epochs of a round (counted from 0); see `run_steps`."""
+        """Return `params` after the epochs of a round (counted from 0), or else after `run_steps` of its steps."""
         if (epochs := self.local_training.epochs) is not None:
+            if has_own_hook(type(self), "run_steps"):
+                warn_once("An override of `run_steps` has no effect with epochs=. Override `run_local_steps` instead.")
             return await self._run_training(params, round, self.data, epochs=epochs, seed=self.seed("epochs", round))
         return await self.run_steps(params, round, range(round * self.local_steps, (round + 1) * self.local_steps))
 

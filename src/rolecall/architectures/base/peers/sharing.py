@@ -136,7 +136,8 @@ class SharingPeer(SharingRole, Peer):
         if not self._counts_merges:
             first = self.state.round
             await super().main()
-            if self.has_sharing_method and first == 0 < self.state.round and not self._has_encoded:
+            is_unused = self.has_sharing_method and first == 0 < self.state.round and not self._has_encoded
+            if is_unused and not is_packaged_role(self):
                 warn_once(f"{self._class_name}: sharing= had no effect, since it has not called `encode_model`.")
             return
         if self.state.round == 0:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Any, ClassVar, cast
 
 import msgspec
@@ -49,6 +49,11 @@ class _WatchedElement(Element):
         return super().__get__(obj, owner)
 
 
+@cache
+def _list_watched(role_class: type) -> frozenset[str]:
+    return frozenset(members_of(role_class, _WatchedElement))
+
+
 class _Combiner(rc.Role):
     """Base of the roles that combine the results of a round with a rule, and apply the transforms `on_result`."""
 
@@ -71,11 +76,14 @@ class _Combiner(rc.Role):
         if not self._round:
             return  # the role has moved during the round, and what it had used stayed behind
         require_transformed(self, "on_result", reset=True)
-        for name in members_of(type(self), _WatchedElement).keys() - self._read_elements:
-            part = vars(self).get(name)
+        self._warn_of_unread_parts()
+
+    def _warn_of_unread_parts(self) -> None:
+        for name in _list_watched(type(self)) - self._read_elements:
+            part, self._read_elements = vars(self).get(name), self._read_elements | {name}
             if part is not None and getattr(part, "weighting", None) != "samples":
-                reason = "an override combines the updates without it"
-                warn_of_no_effect(str(self.id), f"{name}=", reason, "Call the overridden method with super()")
+                option, reason = f"{name.removeprefix('update_')}=", "an override combines the updates without it"
+                warn_of_no_effect(str(self.id), option, reason, "Call the overridden method with super()")
 
     @rc.service
     async def list_needs(self) -> dict[str, str]:
@@ -181,6 +189,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
                     params = await self.merged(updates, params)
                     self._require_server_transforms()
                     require_transformed(self, "on_result", reset=True)
+                    self._warn_of_unread_parts()
                     samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())
         return learn.Update(params, samples, means.pop("loss", None), means)
 
@@ -287,7 +296,7 @@ class GradientStepper(_Combiner):
     """Makes steps of the model's optimizer, whose state goes on from step to step, along the mean of gradients."""
 
     model: learn.Differentiable = rc.element()
-    update_rule: learn.Rule | None = rc.element(optional=True)
+    update_rule: learn.Rule | None = cast(Any, _WatchedElement(None, optional=True))
     state = rc.State(SteppingState)
     lr: learn.LearningRate = 0.1
     _hook_needs: ClassVar[Mapping[str, Need]] = {"stepped": "all_updates"}
@@ -319,7 +328,7 @@ class GradientStepper(_Combiner):
         return msgspec.structs.replace(mean, values=mean.values.replace(merged.only("trained")), buffers=buffers)
 
     def _accepts_mean(self) -> bool:
-        return self.update_rule is None and not find_needs(self)
+        return vars(self).get("update_rule") is None and not find_needs(self)
 
 
 class GradientAggregator(GradientStepper):

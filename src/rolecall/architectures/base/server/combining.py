@@ -83,14 +83,23 @@ class MergingServer(SamplingServer):
 
     server_optimizer: ServerOptimizer | None = rc.element(optional=True)
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
+    _has_moved = False
 
     async def _prepare(self) -> None:
         await super()._prepare()
         self.progress.optimizer = resume_optimizer(self, self.progress, self.progress.optimizer)
 
+    async def round(self, round: int, params: Tensors) -> Tensors:
+        version, params = self.version, await super().round(round, params)
+        if self.version > version and not self._has_moved:
+            for name, part in ("rule", getattr(self, "update_rule", None)), ("optimizer", self.server_optimizer):
+                if part is not None:
+                    warn_once(self, name, "%s= has no effect unless the code that calls `set_model` applies it.", name)
+        return params
+
     async def _move_to(self, combined: Tensors, samples: int, state: OptimizerState) -> OptimizerState:
         """Make the next model from a combined one, by the transforms and the optimizer; return the latter's state."""
-        params, round = self.params, self.state.round + 1
+        params, round, self._has_moved = self.params, self.state.round + 1, True
         combined = await transform_change(
             self, "on_result", combined, params, round=round, samples=samples, step=self.version
         )

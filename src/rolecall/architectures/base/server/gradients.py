@@ -67,6 +67,7 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
 
     stepping = rc.State(OptimizerMemory)
     receives = "gradient"
+    _has_combined = False
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
 
     lr: learn.LearningRate = options.LR
@@ -95,6 +96,8 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
 
     async def finish_round(self) -> None:
         await self._step_if_due()
+        if has_own_hook(type(self), "weigh") and (not self._has_combined or getattr(self, "update_rule", None)):
+            warn_once(self, None, "`weigh` has no effect on a rule or on steps along one gradient. Use `on_update`.")
 
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         await self._step_if_due()
@@ -103,8 +106,7 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     async def _step_if_due(self) -> None:
         if stalenesses := self._stalenesses:
             self._stalenesses = []
-            if has_own_hook(type(self), "weigh") and (len(stalenesses) == 1 or getattr(self, "update_rule", None)):
-                warn_once(self, None, "`weigh` has no effect on a rule or a step along one gradient. Use `on_update`.")
+            self._has_combined |= len(stalenesses) > 1
             lr = learn.lr_at(self.lr, self.state.round + 1)
             await self._step(lr, max(stalenesses), self.scale_lr(len(stalenesses)))
 
