@@ -103,7 +103,8 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
             self._timed_since_s[client] = anyio.current_time()
             yield client
         if may_hold_back:
-            yield from sorted(client for current in self._open.values() for client in current.waiting)
+            selected_before = {client for current in self._open.values() for client in current.waiting}
+            yield from [client for client in self.clocks.idle if client in selected_before]
         for number, tier in enumerate(self.tiering.tiers):
             if number not in self._open and (active := [client for client in tier.members if client in self.clocks]):
                 rng = self.rng(f"tier {number + 1}", tier.updates)

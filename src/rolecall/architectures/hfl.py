@@ -73,9 +73,10 @@ class Cell(Learner, TreeHead, GradientStepper):
                 with self._skipping_empty_round(round):
                     params, gradients = await self._train_step(params, step + 1, round)
                     self._require_server_transforms()
-                    self._warn_of_unread_parts()
                     samples += sum(gradient.samples for gradient in gradients.values())
                     means = mean_metrics(gradients.values())
+        if samples:
+            self._warn_of_unread_parts()
         report = TrainingReport(round, samples, means.get("loss"), anyio.current_time() - began_s, layer=1)
         await self.trained.emit(report)  # for selectors; the devices have logged their samples
         return Update(params, samples, means.get("loss"))

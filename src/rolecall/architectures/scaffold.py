@@ -70,10 +70,10 @@ class ControlledCoordinator(Coordinator):
     trainers: rc.Group[ControlledTrainer] = rc.many()  # pyright: ignore[reportIncompatibleVariableOverride]
     variates = rc.State(Variates)
     needs = ("all_updates", "client_reports")
-    _is_unmerged = False
+    _had_updates = False
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
-        if self._is_unmerged and has_own_hook(type(self), "merged"):
+        if self._had_updates and not self.variates.of and has_own_hook(type(self), "merged"):
             warn_once(self, None, "the last round's control variates were not stored. Let `merged` call super().")
         there = {who: found for who, found in self.variates.of.items() if who in self.trainers}
         controls = await self.compute(differences, there, chosen, params.only("trained"), cost=0)
@@ -83,7 +83,7 @@ class ControlledCoordinator(Coordinator):
     def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
         """Forget the variate of a client that keeps failing: the others' corrections would no longer cancel."""
         super()._close_round(good, failures, round)
-        self._is_unmerged = bool(good)
+        self._had_updates = bool(good)
         counts, patience = self.variates.failures, self.variates.patience
         for who in good:
             counts.pop(who, None)
@@ -101,7 +101,6 @@ class ControlledCoordinator(Coordinator):
         return None
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
-        self._is_unmerged = False
         self.variates.of |= {who: Variate(update.extra, update.samples) for who, update in sent.items()}
         return await super().merged(sent, params)
 

@@ -264,3 +264,13 @@ def test_a_client_trains_the_model_whose_index_it_returns():
 
     wanted = run(ifca, trainer=Keeping, rounds=15).final
     assert run(ifca, trainer=Correcting, rounds=15).final == wanted == run(ifca, trainer=Returning, rounds=15).final
+
+
+def test_the_clients_of_all_tiers_train_under_a_limit_of_busy_workers():
+    class Limited(fedat.FedATServer):
+        def may_start(self, worker, clocks):
+            return len(clocks.busy) < 2
+
+    history = run(fedat, coordinator=Limited, clients=6, tiers=3, devices=[1, 1, 0.7, 0.7, 0.5, 0.5], rounds=10)
+    merged = [each.values.get("merged_tier") for each in history.metrics]
+    assert min(map(merged.count, (1, 2, 3))) >= 5

@@ -88,6 +88,12 @@ class WarmedUp(Weighted):
         return [optimizer], [{"scheduler": schedulers.SequentialLR(optimizer, parts, [2]), "interval": self.interval}]
 
 
+class Decaying(Weighted):
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+
 class NumpyDecay(Weighted):
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), np.float32(0.05), momentum=np.float32(0.5))

@@ -231,6 +231,16 @@ def test_a_schedule_continues_with_the_optimizer(lit, interval):
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("rate", [0.01, 0.5])
+def test_a_schedule_that_has_changed_since_the_checkpoint_gets_a_warning(lit, rate, tmp_path, caplog):
+    forget_warnings()
+    for net, rounds in (lit.Decaying(0.01), 1), (lit.Decaying(rate), 2):
+        app = fedavg.app(net, [LOADER], test=LOADER, rounds=rounds, keep_optimizer=True)
+        rc.run_sync(app, checkpoints=tmp_path, resume="last")
+    assert ("continues from the saved learning rate" in caplog.text) == (rate != 0.01)
+
+
+@pytest.mark.filterwarnings("ignore")
 def test_a_schedule_of_numpy_numbers_continues(lit):
     net = lit.NumpyDecay()
     history = rc.run_sync(fedavg.app(net, [LOADER], test=LOADER, rounds=4, keep_optimizer=True))

@@ -8,10 +8,24 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from sklearn.metrics import balanced_accuracy_score, f1_score, roc_auc_score
+from sklearn.metrics import (
+    average_precision_score,
+    balanced_accuracy_score,
+    f1_score,
+    label_ranking_average_precision_score,
+    roc_auc_score,
+)
 from torch import nn
 from torchmetrics import MeanMetric, MetricCollection
-from torchmetrics.classification import BinaryAUROC, BinaryF1Score, BinaryRecall, BinarySpecificity, MulticlassF1Score
+from torchmetrics.classification import (
+    BinaryAUROC,
+    BinaryAveragePrecision,
+    BinaryF1Score,
+    BinaryRecall,
+    BinarySpecificity,
+    MulticlassF1Score,
+    MultilabelRankingAveragePrecision,
+)
 from torchmetrics.regression import R2Score
 from torchmetrics.segmentation import DiceScore, MeanIoU
 from torchmetrics.text import Perplexity
@@ -420,3 +434,19 @@ def test_masks_of_0_and_255_get_a_warning(foreground, caplog):
     labels[:, :, 0] = 255
     measured_in_batches(logits, labels, {"dice": DiceScore(1, average="macro")}, own_bce)
     assert ("metric 'dice': the masks hold only 0 and 255" in caplog.text) == (foreground == 255)
+
+
+@pytest.mark.parametrize("loss", ["mse", lambda found, wanted: (found - wanted).abs().mean()], ids=["mse", "own"])
+def test_areas_of_estimates_below_0(loss):
+    first, other = noisy(400)
+    outputs, labels = first * 0.1 - 0.4, (other > 0).long()
+    metrics = {"auc": BinaryAUROC(thresholds=1000), "precision": BinaryAveragePrecision()}
+    found = measured_in_batches(outputs, labels, metrics, loss, size=50)
+    assert found["auc"] == pytest.approx(roc_auc_score(labels, outputs), abs=0.005)
+    assert found["precision"] == pytest.approx(average_precision_score(labels, outputs))
+
+
+def test_the_ranking_precision_of_several_labels():
+    logits, other = noisy(40, 3)
+    found = measured_in_batches(logits, (other > 0).float(), {"rank": MultilabelRankingAveragePrecision(3)}, "bce")
+    assert found["rank"] == pytest.approx(label_ranking_average_precision_score(other > 0, logits))

@@ -22,7 +22,7 @@ from rolecall.learn.pytorch.drawing import DrawPolicy, DrawStream, exclude_other
 from rolecall.learn.pytorch.heads import HeadWatch
 from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
-from rolecall.learn.pytorch.losses import Criterion
+from rolecall.learn.pytorch.losses import Criterion, Numbers
 from rolecall.learn.pytorch.measuring import Measurement, Metrics
 from rolecall.learn.pytorch.metric_inputs import Scale, probe_scale, takes_scores
 from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
@@ -232,13 +232,14 @@ class Batching:
         return self._allows_channels_last
 
     def prepare_metrics(self, metrics: Metrics, loss: Criterion, data: Dataset) -> Callable[[], Measurement]:
-        """Return what starts a measurement. A user's own loss does not say if outputs are logits, so a trial does."""
-        if loss.is_function and self._scale is None and len(data) and any(map(takes_scores, metrics.values())):
+        """Return what starts a measurement. Where the loss does not say what the outputs are, a trial does."""
+        is_open = type(loss) in (Criterion, Numbers)
+        if is_open and self._scale is None and len(data) and any(map(takes_scores, metrics.values())):
             try:
-                self._scale = self._try_batch(data, partial(probe_scale, loss.function))
+                self._scale = self._try_batch(data, partial(probe_scale, loss))
             except Exception:  # such as outputs that are no tensor
                 self._scale = "unknown"
-        return partial(Measurement, metrics, loss, scale=self._scale if loss.is_function else None)
+        return partial(Measurement, metrics, loss, scale=self._scale if is_open else None)
 
     def count_flops(self, data: Dataset) -> float | None:
         """Return the operations of training on one sample, counted once for each shape; None if none can be counted."""

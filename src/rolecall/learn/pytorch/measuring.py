@@ -15,14 +15,13 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import MOST_METRICS, as_number, metrics_fault
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.internals import tree_leaves, tree_map_only
-from rolecall.learn.pytorch.losses import Criterion, Logits, Numbers, described
+from rolecall.learn.pytorch.losses import Criterion, Logits, described
 from rolecall.learn.pytorch.metric_inputs import MetricCopy, Scale, move_to_cpu, widen_half
 from rolecall.learn.pytorch.metric_states import is_summable, list_states, read_states, with_states
 from rolecall.learn.pytorch.metric_values import compute_value
 
 _GUESSES = "#guesses"
 """A state of ours: how many batches torchmetrics has taken for logits, and how many for probabilities."""
-_SCALES: dict[type, Scale] = {Logits: "logits", Numbers: "labels"}
 _MIXED = (
     "torchmetrics took some batches for logits and others for probabilities. "
     "Use loss='bce' or 'cross_entropy', or let the module return probabilities"
@@ -74,7 +73,7 @@ class Measurement:
 
     def __init__(self, metrics: Metrics, loss: Criterion, *, scale: Scale | None = None) -> None:
         self._loss, self._batches = loss, list[tuple[Any, torch.Tensor]]()
-        scale = scale or _SCALES.get(type(loss), "unknown")
+        scale = scale or ("logits" if type(loss) is Logits else "unknown")
         self._objects = {name: MetricCopy(one, scale=scale) for name, one in accumulators(metrics).items()}
         self._functions = {n: metric for n, metric in metrics.items() if not isinstance(metric, Accumulator)}
 

@@ -12,8 +12,15 @@ from torch import nn
 
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.pytorch.internals import tree_map_only
-from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, Loss, find_class_dim, scores
-from rolecall.learn.pytorch.metric_states import find_library_class, get_task, list_operands, needs_bins, squash_scores
+from rolecall.learn.pytorch.losses import Classes, Criterion, Logits, Loss, Numbers, find_class_dim, scores
+from rolecall.learn.pytorch.metric_states import (
+    find_library_class,
+    get_task,
+    is_area,
+    list_operands,
+    needs_bins,
+    squash_scores,
+)
 from rolecall.learn.pytorch.metric_values import widen_regression
 from rolecall.learn.pytorch.reading import HALF_PRECISION, Inputs, run
 
@@ -76,7 +83,8 @@ class MetricCopy:
         elif self._takes_masks and _are_scores(found, wanted):
             self.metric.update(*self._make_masks(loss, found, wanted))
         elif self._task and _are_scores(found, wanted) and (self._task != "Multiclass" or found.ndim > 1):
-            self.metric.update(self._normalize(loss, found, wanted), wanted)
+            is_widened = type(loss) is Numbers and wanted.equal(wanted.round())  # curves take only integers
+            self.metric.update(self._normalize(loss, found, wanted), wanted.long() if is_widened else wanted)
         else:
             self.metric.update(found, wanted)
 
@@ -88,7 +96,8 @@ class MetricCopy:
         elif self._task == "Multiclass" and isinstance(loss, Classes):
             are_logits = not _are_distributions(found)
         elif self._scale == "labels" and self._task != "Multiclass":
-            found, are_logits = _confine(found), False
+            are_logits = all(map(is_area, self._operands))  # only the order counts, and bins would merge the edges
+            found = 4 * (found.double() - 0.5) if are_logits else _confine(found)  # a sigmoid's slope is 1/4
         else:
             are_logits = self._are_logits(found)
         if self._needs_bins:
@@ -131,13 +140,13 @@ def takes_scores(metric: object) -> bool:
     return get_task(metric) is not None or _takes_masks(metric)
 
 
-def probe_scale(loss: Loss, module: nn.Module, inputs: Inputs, targets: Any) -> Scale:
-    """Return what outputs are beside a user's loss, if they come straight from linear or convolutional layers."""
+def probe_scale(loss: Criterion, module: nn.Module, inputs: Inputs, targets: Any) -> Scale:
+    """Return what the outputs of a module are, if they come straight from linear or convolutional layers."""
     with PrivateRandom(0).drawing(once=True), torch.enable_grad():
         outputs = scores(run(module.eval(), inputs))
         if not _is_linear(outputs.grad_fn):
             return "unknown"
-        return "labels" if _fits_labels(loss, outputs, targets) else "logits"
+        return "labels" if type(loss) is Numbers or _fits_labels(loss.function, outputs, targets) else "logits"
 
 
 def _fits_labels(loss: Loss, outputs: torch.Tensor, targets: Any) -> bool:

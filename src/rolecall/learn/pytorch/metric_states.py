@@ -74,7 +74,8 @@ def with_states(metric: Any, summed: Mapping[str, Array]) -> Any:
 def is_area(metric: object) -> bool:
     """Return whether a metric is the AUC or average precision of torchmetrics."""
     is_own = not type(metric).__module__.startswith("torchmetrics.")  # its `compute` may need the scores as they are
-    return not is_own and get_task(metric) is not None and type(metric).__name__.endswith(("AUROC", "AveragePrecision"))
+    is_curve = get_task(metric) is not None and hasattr(metric, "thresholds")
+    return not is_own and is_curve and type(metric).__name__.endswith(("AUROC", "AveragePrecision"))
 
 
 def needs_bins(metric: Any) -> bool:

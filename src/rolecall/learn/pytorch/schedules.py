@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -11,6 +12,7 @@ import torch
 from rolecall.core.tensors import Tensors
 
 _PREFIX: Final = "schedule"
+_CHECKSUM: Final = f"{_PREFIX}.checksum"
 
 
 class ResumedSchedule:
@@ -25,6 +27,9 @@ class ResumedSchedule:
         self._initial = dict(_list_numbers(states, _PREFIX))
         kept = {name: memory[name].item() for name in memory if name in self._initial} if memory else {}
         self.has_resumed = bool(kept)
+        self._checksum = zlib.crc32(repr(([type(each).__name__ for each in schedulers], self._initial)).encode())
+        self.has_changed = memory is not None and _CHECKSUM in memory and memory[_CHECKSUM].item() != self._checksum
+        """Whether the schedulers were made with other settings than those that `memory` is of."""
         if not kept:
             return
         for scheduler, (state, groups) in zip(schedulers, _replace_numbers(states, _PREFIX, kept), strict=True):
@@ -35,7 +40,8 @@ class ResumedSchedule:
     def state(self) -> Tensors:
         """Return the numbers that have changed since the schedulers were made."""
         numbers = _list_numbers(self._read(), _PREFIX)
-        return Tensors({name: value for name, value in numbers if value != self._initial.get(name)})
+        changed = {name: value for name, value in numbers if value != self._initial.get(name)}
+        return Tensors(changed and {**changed, _CHECKSUM: self._checksum})
 
     def _read(self) -> list[tuple[Any, list[dict[str, Any]]]]:
         return [

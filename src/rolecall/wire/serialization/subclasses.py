@@ -215,7 +215,7 @@ def find_lost_fields(value: Any, packed: Any) -> Iterator[tuple[type, str, tuple
             yield cls, lost, _list_gained_fields(value, packed)
     elif isinstance(value, dict | list | tuple):
         steps = range(_MOST_COMPARED)
-    with suppress(msgspec.ValidationError):  # a tuple or a dict that has another form on the wire, as a custom type may
+    with suppress(msgspec.DecodeError):  # such as a dict whose keys are structs, which only their type can decode
         for _, key, _, part in _parts(value, packed, steps):
             yield from find_lost_fields(_get_part(value, key), part)
 

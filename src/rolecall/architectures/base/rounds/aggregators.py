@@ -189,8 +189,9 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
                     params = await self.merged(updates, params)
                     self._require_server_transforms()
                     require_transformed(self, "on_result", reset=True)
-                    self._warn_of_unread_parts()
                     samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())
+        if samples:
+            self._warn_of_unread_parts()
         return learn.Update(params, samples, means.pop("loss", None), means)
 
     async def _collect_updates(self, params: Tensors, round: int) -> dict[rc.RoleId, learn.Update]:

@@ -96,8 +96,10 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
 
     async def finish_round(self) -> None:
         await self._step_if_due()
-        if has_own_hook(type(self), "weigh") and (not self._has_combined or getattr(self, "update_rule", None)):
-            warn_once(self, None, "`weigh` has no effect on a rule or on steps along one gradient. Use `on_update`.")
+        has_rule = getattr(self, "update_rule", None) is not None
+        if (has_rule or not self._has_combined) and has_own_hook(type(self), "weigh"):
+            reason = "a rule combines the gradients" if has_rule else "each step uses one gradient"
+            warn_once(self, None, "`weigh` has no effect, since %s. Scale gradients in `on_update`.", reason)
 
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         await self._step_if_due()
