@@ -90,7 +90,7 @@ class Optimization:
                 self._schedule = ResumedSchedule([config.scheduler for config in configs], self._memory)
                 if self._schedule.has_changed:
                     problem = "has other settings than before, but continues from the saved learning rate"
-                    warn_once(f"{self._name}'s scheduler {problem}. To set another rate: {_SCHEDULE_BY_ROUND}.")
+                    warn_once(f"{self._name}'s scheduler {problem}. {_SCHEDULE_BY_ROUND}.")
 
     def _follow_added_groups(self, trainer: Any) -> None:
         wrappers = self._module.optimizers()  # they have the optimizers' classes, but not methods set on an instance
