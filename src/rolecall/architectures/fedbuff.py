@@ -123,7 +123,7 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
                 return buffer.optimizer
             total = (combined.only("trained") - params.only("trained")) * count
             statistics = combined.only("statistics", "counter")
-        moved = await merging(self, params, _step, params, total, statistics, self.server_lr / max(size, count))
+        moved = await merging(self, params, _step, params, total, statistics, self.server_lr / size)
         samples = sum(update.samples for update in buffer.updates)
         return await self._move_to(moved, samples, buffer.optimizer)
 

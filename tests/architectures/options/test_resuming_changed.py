@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TypedDict
 
 import msgspec
@@ -140,29 +139,6 @@ def test_a_state_with_structs_as_keys_resumes(tmp_path):
     state = extend_state(("costs", dict[Edge, float], msgspec.field(default_factory=lambda: {Edge(1): 2.0})))
     with_state(tmp_path, 1, state)
     assert with_state(tmp_path, 2, state).resumed_round == 1
-
-
-def test_a_smaller_buffer_takes_the_mean_of_the_saved_updates(tmp_path):
-    steps = []
-
-    class Server(fedbuff.FedBuffServer):
-        async def after_round(self, round, params):
-            if round == 3 and self.buffer_size == 20:
-                raise RuntimeError("the first run ends with a partly filled buffer")
-
-        def set_model(self, params):
-            steps.append((params - self.params).flat.item())
-            super().set_model(params)
-
-    def add_one(net, loader, context):
-        net.weight.data += 1
-
-    model = TorchModel(nn.Linear(1, 1, bias=False), train=add_one, evaluate=lambda *_: {"loss": 1.0})
-    make = partial(fedbuff.app, model, SITES, coordinator=Server, discount="constant", seed=1, rounds=4)
-    with pytest.raises(RolecallError, match="partly filled"):
-        rc.run_sync(make(buffer_size=20), engine="sim", checkpoints=tmp_path, checkpoint_every=1)
-    rc.run_sync(make(buffer_size=2), engine="sim", checkpoints=tmp_path, resume="last")
-    assert steps[0] == pytest.approx(1)
 
 
 def count_with(directory, rounds, *, is_nested, **fields):
