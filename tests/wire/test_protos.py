@@ -52,14 +52,15 @@ def test_a_chunk_of_ours_is_a_chunk_of_protobuf(segments: list[bytes]) -> None:
 
 
 CLIENT = """
-import os, sys
+import os, queue, sys
 sys.path.insert(0, sys.argv[1])
 import grpc
 from rolecall.v1 import link_pb2, link_pb2_grpc
 
 channel = grpc.insecure_channel(sys.argv[2])
-first = link_pb2.Chunk(segments=[bytes.fromhex(sys.argv[3])])
-answers = link_pb2_grpc.LinkStub(channel).Connect(iter([first]), timeout=20)
+chunks = queue.Queue()  # the stream stays open: its end would end the link, perhaps before the welcome is read
+chunks.put(link_pb2.Chunk(segments=[bytes.fromhex(sys.argv[3])]))
+answers = link_pb2_grpc.LinkStub(channel).Connect(iter(chunks.get, None), timeout=20)
 welcome = next(answers)
 assert b"welcome" in welcome.segments[0] and len(welcome.segments[1]) == 32, welcome
 print("fine", flush=True)
