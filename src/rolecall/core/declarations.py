@@ -153,6 +153,11 @@ def combined(base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]
     return _first_combined.setdefault((base, *extensions), made)
 
 
+def name_without_extensions(cls: type) -> str:
+    """Return the name of a class, or of the base of one that `combined` has made."""
+    return cls.__name__.partition("+")[0]
+
+
 def _warn_of_replaced_state(made: type[Role], parts: tuple[type[Role], ...]) -> None:
     states = {part: members_of(part, State) for part in parts}
     for name, kept in members_of(made, State).items():

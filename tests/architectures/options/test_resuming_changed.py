@@ -378,3 +378,35 @@ def test_peers_that_resume_without_their_secure_sum_are_warned(tmp_path, caplog)
     train(dpsgd, tmp_path, 1, secure="secagg")
     train(dpsgd, tmp_path, 2)
     assert "secure was 'secagg()' and is now None" in caplog.text
+
+
+def keep_in_second_role(directory, rounds, kind, make):
+    """Run two roles of one class, of which only the second has an item of the type `kind` in its state."""
+
+    class Keeper(rc.Role):
+        state = rc.State(msgspec.defstruct("Kept", [("round", int, 0), ("items", list[kind], [])]))
+
+        async def main(self):
+            while self.state.round < rounds:
+                await self.safe_point()
+                self.state.items = self.state.items or ([] if self.id == "a/keeper" else [make()])
+                self.state.round += 1
+
+    app = rc.App(name="keeping", nodes={n: rc.NodeSpec() for n in "abc"}, roles={"*": {"keeper": rc.RoleSpec(Keeper)}})
+    return rc.run_sync(app, checkpoints=directory, resume="last")
+
+
+def test_a_renamed_field_is_found_in_any_role_of_a_class(tmp_path):
+    old, new = (msgspec.defstruct("Item", [(name, int, 0)]) for name in ("old", "new"))
+    keep_in_second_role(tmp_path, 2, old, lambda: old(7))
+    with pytest.raises(ConfigError, match="b/keeper has 'old' in Item, which now has 'new' instead"):
+        keep_in_second_role(tmp_path, 3, new, new)
+
+
+def test_a_key_that_a_typed_dict_has_lost_gets_one_warning(tmp_path, caplog):
+    old, new = (TypedDict("Item", {name: int}, total=False) for name in ("old", "new"))
+    keep_in_second_role(tmp_path, 2, old, lambda: {"old": 7})
+    keep_in_second_role(tmp_path, 3, old, dict)
+    assert "dropped" not in caplog.text
+    keep_in_second_role(tmp_path, 4, new, dict)
+    assert caplog.text.count("no longer has 'old', which is dropped") == 1

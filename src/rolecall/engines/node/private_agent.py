@@ -28,7 +28,7 @@ from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, par
 from rolecall.engines.node.private_rules import filter_record, refuse, require_command, require_service, withhold_reason
 from rolecall.engines.node.private_store import PrivateStore, SiteSnapshot
 from rolecall.engines.node.reports import DeployRequest, KeepRequest, Reported, RoleState, SnapshotReference, TypedValue
-from rolecall.engines.node.saved_states import require_same_state
+from rolecall.engines.node.saved_states import require_same_states
 from rolecall.engines.node.site_agent import SiteAgent
 from rolecall.learn.frozen import compute_checksums, compute_frozen_checksums, find_differences, require_still_trained
 from rolecall.learn.model import NO_TENSORS, personal
@@ -120,7 +120,7 @@ class PrivateAgent(SiteAgent):
             return value
         found = await anyio.to_thread.run_sync(self._store.read, value.reference.key, role, limiter=self._disk)
         try:
-            require_same_state(found.roles[role], role, type(self._instance(role).role), None)
+            require_same_states([(role, type(self._instance(role).role), found.roles[role])], None)
         except ConfigError as error:  # it names fields
             raise disclose(error) from None
         self._states.best.restore(found.best)

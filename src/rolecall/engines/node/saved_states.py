@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, get_args
@@ -10,7 +11,7 @@ from typing import Any, get_args
 import msgspec
 
 from rolecall.core.annotations import members_of
-from rolecall.core.declarations import declarations
+from rolecall.core.declarations import declarations, name_without_extensions
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import is_packaged
@@ -42,8 +43,27 @@ def read_snapshot(saved: TypedValue, role: RoleId, role_class: type[Role]) -> Ro
     return msgspec.structs.replace(snapshot, state=now and now.read(states))
 
 
-def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None) -> None:
-    """Raise `ConfigError`, or the known `cause`, if the states of a role or their fields are not the saved ones."""
+def require_same_states(roles: Iterable[tuple[RoleId, type[Role], TypedValue]], cause: ConfigError | None) -> None:
+    """Raise `ConfigError`, or the known `cause`, if the states of roles or their fields are not the saved ones."""
+    checked, dropped = set[type[Role]](), dict[tuple[str, str], RoleId]()
+    for role, role_class, saved in roles:
+        # The user's classes may be nested in the state of only some roles; rolecall's own migrate their fields.
+        if role_class not in checked or not all(map(is_packaged, _list_role_bases(role_class))):
+            checked.add(role_class)
+            for loss in _find_dropped(saved, role, role_class, cause):
+                dropped.setdefault(loss, role)
+    for (owner, lost), role in dropped.items():
+        logger.warning("resume: %s of %s no longer has %s, which is dropped", owner, role, lost)
+
+
+def _list_role_bases(role_class: type[Role]) -> list[type]:
+    return [base for base in role_class.__mro__ if issubclass(base, Role)]
+
+
+def _find_dropped(
+    saved: TypedValue, role: RoleId, role_class: type[Role], cause: ConfigError | None
+) -> Iterator[tuple[str, str]]:
+    """Yield the name of each class that has lost a saved part, with that part."""
     before = _list_fields(saved)
     if not before or (declared := _find_declaration(role_class, before)) is None:
         return
@@ -56,22 +76,21 @@ def require_same_state(saved: TypedValue, role: RoleId, role_class: type[Role], 
         hint = "Use the same class, extensions and options as in that run, or start again without resume"
         raise cause or ConfigError("resume", problem, hint=hint)
     if unused := [name for name in unused if name != "ledger"]:  # `old_ledgers` migrates that one
-        logger.warning("resume: %s no longer has the state %s, which is dropped", role, ", ".join(unused))
+        yield name_without_extensions(role_class), f"the state {', '.join(unused)}"
     whole = msgspec.msgpack.decode(split(saved.list_segments()[0])[1], type=_SavedState).state
     for cls, lost, gained in dict.fromkeys(find_lost_fields(_decode(saved, role, role_class, declared).state, whole)):
-        _report_lost_fields(role, cls, lost, gained)
+        if cls is dict or not (is_packaged(cls) or issubclass(cls, CombinedStates)):
+            _refuse_renamed(role, cls, lost, gained)
+            yield "a TypedDict" if cls is dict else cls.__name__, lost
 
 
-def _report_lost_fields(role: RoleId, cls: type, lost: str, gained: tuple[str, ...]) -> None:
-    """Refuse what looks like a renamed field, whose value would be reset; rolecall's own classes migrate theirs."""
-    if is_packaged(cls) or issubclass(cls, CombinedStates):
-        return
+def _refuse_renamed(role: RoleId, cls: type, lost: str, gained: tuple[str, ...]) -> None:
+    """Refuse what looks like a renamed field, whose value would be reset."""
     inherited = {name for base in cls.__mro__ if is_packaged(base) for name in getattr(base, "__struct_fields__", ())}
     if new := ", ".join(repr(name) for name in gained if name not in inherited):
         problem = f"the saved state of {role} has {lost} in {cls.__name__}, which now has {new} instead"
         hint = "Keep the saved field. To rename it in a struct, write `new: int = msgspec.field(default=0, name='old')`"
         raise ConfigError("resume", problem, hint=hint)
-    logger.warning("resume: %s of %s no longer has %s, which is dropped", cls.__name__, role, lost)
 
 
 def _decode(

@@ -43,8 +43,8 @@ from rolecall.core.role import Role
 from rolecall.core.scores import uses_test_data
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel
-from rolecall.engines.node.reports import list_keys
-from rolecall.engines.node.saved_states import read_snapshot, require_same_state
+from rolecall.engines.node.reports import TypedValue, list_keys
+from rolecall.engines.node.saved_states import read_snapshot, require_same_states
 from rolecall.engines.recovery.checkpoint_file import (
     START_FROM_WEIGHTS,
     describe_parameters,
@@ -487,14 +487,14 @@ def _fitting(file: Path, deployed: Deployment) -> Checkpoint:
         problem = f"{file} belongs to the application {checkpoint.application!r}, not {deployed.app.name!r}"
         raise ConfigError("resume", problem, hint=START_FROM_WEIGHTS)
     other_privacy = find_privacy_mismatch(deployed, checkpoint, file)
-    asked = set[type[Role]]()
+    states: list[tuple[RoleId, type[Role], TypedValue]] = []
     for role, saved in checkpoint.roles.items():
         if (hosting := deployed.find(role)) is None:
             hint = "Keep the saved roles on their nodes. To continue without a node, give it `join: later`"
             raise ConfigError("resume", f"{file} has the role {role}, which the application lacks", hint=hint)
-        if hosting.role_class not in asked and saved.reference is None:  # a private node checks its own
-            asked.add(hosting.role_class)
-            require_same_state(saved, role, hosting.role_class, other_privacy)
+        if saved.reference is None:  # a private node checks its own
+            states.append((role, hosting.role_class, saved))
+    require_same_states(states, other_privacy)
     return checkpoint
 
 

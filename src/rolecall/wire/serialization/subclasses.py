@@ -216,6 +216,8 @@ def find_lost_fields(value: Any, packed: Any) -> Iterator[tuple[type, str, tuple
     elif isinstance(value, dict | list | tuple):
         steps = range(_MOST_COMPARED)
     with suppress(msgspec.DecodeError):  # such as a dict whose keys are structs, which only their type can decode
+        if cls is dict and len(saved := _dict.decode(packed)) > len(value):  # a `TypedDict` drops undeclared keys
+            yield cls, ", ".join(repr(key) for key in saved if key not in value), ()
         for _, key, _, part in _parts(value, packed, steps):
             yield from find_lost_fields(_get_part(value, key), part)
 

@@ -12,6 +12,7 @@ from inspect import getattr_static
 from typing import Any, Final, Literal, TypeAlias, cast
 
 import rolecall as rc
+from rolecall.core.declarations import name_without_extensions
 from rolecall.core.errors import ConfigError, DeclarationError, nearest
 from rolecall.learn import Transform, WeightedMean
 from rolecall.learn.sharing import Full
@@ -67,7 +68,7 @@ def _find_hidden(part: Any, word: str) -> dict[str, str]:
 def find_needs(part: Any, word: str = "") -> dict[str, str]:
     """Return what a role, its class, or the value of the keyword `word` needs, each with who needs it."""
     class_: type = part if isinstance(part, type) else type(part)
-    name = class_.__name__.partition("+")[0]
+    name = name_without_extensions(class_)
     if issubclass(class_, rc.Role):
         return _find_needs_of_role(class_, name)
     if isinstance(part, Transform):

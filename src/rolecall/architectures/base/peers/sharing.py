@@ -14,6 +14,7 @@ from rolecall.architectures.base.peers.catching_up import CommonModel
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.tolerance import Tolerant, has_own_hook, is_packaged_role
 from rolecall.architectures.base.transforming import has_transforms, transform_change
+from rolecall.core.declarations import name_without_extensions
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.options import Configurable
@@ -166,7 +167,7 @@ class SharingPeer(SharingRole, Peer):
 
     @property
     def _class_name(self) -> str:
-        return type(self).__name__.partition("+")[0]
+        return name_without_extensions(type(self))
 
     def _warn_of_empty_models(self, hook: str) -> None:
         if self.has_sharing_method and has_own_hook(type(self), hook):

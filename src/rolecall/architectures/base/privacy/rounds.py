@@ -24,6 +24,7 @@ from rolecall.architectures.base.rounds.selectors import ClientSelector, RandomS
 from rolecall.architectures.base.tolerance import Sent, answered, ask_optional, overrides
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
 from rolecall.architectures.base.transforming import keeps_state
+from rolecall.core.declarations import name_without_extensions
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.privacy_account import NoisyRounds, PrivacyRelease
 from rolecall.core.randomness import is_packaged
@@ -262,9 +263,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
 
     def _refuse_bypass(self) -> None:
         if word := "privacy" if self.privacy else "secure" if self.secure else None:
-            problem = (
-                f"{type(self).__name__.partition('+')[0]} runs a round in its own way, which {word}= cannot protect"
-            )
+            problem = f"{name_without_extensions(type(self))} runs a round in its own way, which {word}= cannot protect"
             hint = f"Call super().round(), use transforms= or an aggregator with `needs = ()`, or remove {word}="
             raise ConfigError(word, problem, hint=hint)
 

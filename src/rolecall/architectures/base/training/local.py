@@ -17,6 +17,7 @@ from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_o
 from rolecall.architectures.base.training.model_needs import OBJECTIVES, ModelNeed
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.channels import Channel
+from rolecall.core.declarations import name_without_extensions
 from rolecall.core.errors import ConfigError
 from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
@@ -82,7 +83,7 @@ def require_objectives_used(role: rc.Role) -> None:
     """Raise `ConfigError` if a role has trained without its objectives, as an override can."""
     used = _USED_IN_JOB.get(None) if isinstance(role, ReleasingClient) else None  # others may train between jobs
     if isinstance(role, Minimizing) and not (role.has_used_objectives if used is None else role.id in used):
-        problem = f"an override in {type(role).__name__.partition('+')[0]} trains without it"
+        problem = f"an override in {name_without_extensions(type(role))} trains without it"
         raise ConfigError("objective", problem, hint="Call the overridden method with super(), or remove the objective")
 
 
