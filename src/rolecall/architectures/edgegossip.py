@@ -26,6 +26,7 @@ import numpy.typing as npt
 import rolecall as rc
 from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.architectures.base.host import warn_once
 from rolecall.architectures.base.training.local import count_samples
 from rolecall.architectures.base.training.model_needs import STEPS, ModelNeed
 from rolecall.architectures.gossip import GOSSIP, GossipNode, GossipState
@@ -117,6 +118,9 @@ class EdgeGossipNode(GossipNode, takes="rounds batch_size lr test_every budget_s
             return [model.evaluate(own, part_of(self.data, group[:1])).loss for group in groups]
 
         losses = await self.compute(computation(score_groups, model, self.data), cost=len(groups) / 3)
+        if np.isnan(losses).all():  # else the same groups would come first in every round
+            warn_once(self, None, "it takes samples at random, for lack of a loss. Let evaluate= return one.")
+            losses = rng.random(len(groups)).tolist()
         ranked: list[int] = np.argsort(-np.array(losses), kind="stable").tolist()
         return _take_first_of_each_label(np.concatenate([groups[at] for at in ranked]), self._labels, count)
 

@@ -39,6 +39,8 @@ class LocalOnlyTrainer(PersonalTrainer):
 class LocalOnlyCoordinator(PersonalCoordinator):
     """Runs rounds without a model."""
 
+    _keeps_initial_model: ClassVar[bool] = True  # a resumed run gives it to the clients that have not trained yet
+
     async def round(self, round: int, params: Tensors) -> Tensors:
         await super().round(round, NO_TENSORS)
         return params

@@ -30,6 +30,7 @@ from rolecall.architectures.base.families.groups import GROUPS, NO_COMMON_MODEL,
 from rolecall.architectures.base.families.peers import TrainingSettings, prepare_peers
 from rolecall.architectures.base.host import derive_data_seed, merging
 from rolecall.architectures.base.peers.replicas import PeerState
+from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.architectures.base.training.local import count_samples
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.architectures.cosgd import CooperativeWorker
@@ -37,6 +38,7 @@ from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, apply_gradient, lr_at
 from rolecall.learn.model import computation
+from rolecall.learn.objectives import overrides
 
 __all__ = ("ChunkRotation", "SelSyncWorker", "app", "relative_change")
 
@@ -152,8 +154,8 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
     async def _step(self, params: Tensors, round: int, chunk: Dataset, batch: int) -> tuple[Tensors, float | None]:
         """Return the model after one step, and the norm of the gradient; None if the step was discarded."""
         lr = lr_at(self.lr, round + 1)
-        if getattr(self.model, "has_own_training", False) or getattr(self.model, "has_personal_layers", False):
-            trained = await self.run_steps(params, round, range(batch, batch + 1), chunk)  # these give no gradient
+        if self._needs_whole_steps():
+            trained = await self.run_steps(params, round, range(batch, batch + 1), chunk)
             if trained is params:
                 return params, None
             return trained, await merging(self, params, trained.distance, params) / (lr or 1.0)
@@ -163,6 +165,15 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         found = await self.compute(computation(step, self.model, chunk), cost=0)
         self.state.memory = found.memory
         return found.update.params, await merging(self, params, gradient.values.norm)
+
+    def _needs_whole_steps(self) -> bool:
+        """Return whether a step is more than a gradient and its application."""
+        hooks = ("on_start", "adjust_gradients", "on_end")
+        return (
+            any(getattr(self.model, name, False) for name in ("has_own_training", "has_personal_layers"))
+            or any(overrides(each, hook) for each in getattr(self, "local_objective", ()) for hook in hooks)
+            or has_own_hook(type(self), "run_steps")
+        )
 
     async def _next_batch(self) -> tuple[Dataset, int]:
         """Return the data of the next step, and the number of its batch in their sequence of epochs."""

@@ -383,6 +383,7 @@ def _join_ranges(runs: Iterable[slice], size: int) -> Iterator[list[slice]]:
 
 
 T = TypeVar("T")
+CHECKPOINT_FORMAT_KEY = "rolecall.format"
 _ORDER_KEY, _PARTS_KEY = "rolecall.order", "rolecall.parts"
 SAFETENSORS = {
     **{f"int{bits}": f"I{bits}" for bits in (8, 16, 32, 64)},
@@ -398,6 +399,9 @@ _BY_STORED = {stored: dtype for dtype, stored in SAFETENSORS.items()}
 def read_tensors(path: Path) -> tuple[Layout, tuple[Array, ...]]:
     """Return the layout and the buffers of a file; raise `DataError` if it is missing, damaged or of unknown dtypes."""
     with _open_safetensors(path) as (metadata, entries, read_into):
+        if CHECKPOINT_FORMAT_KEY in metadata:
+            hint = "Load model.safetensors or best-model.safetensors beside it, or give it as resume="
+            raise DataError(path, "this is a checkpoint, not a model", hint)
         order = _stored(metadata, _ORDER_KEY, list[str]) or []
         parts = _stored(metadata, _PARTS_KEY, dict[str, Part]) or {}
         for name, entry in entries.items():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -58,14 +58,17 @@ def require_still_trained(model: Any, saved: Tensors, role: str, role_class: typ
 class FrozenRestorer:
     """Initializes a model with saved `values`, where its entries have the checksums in `replaced`.
 
-    A client whose frozen weights are deliberately its own keeps them.
+    A client whose frozen weights are deliberately its own keeps them. `first` is the element's own initializer.
     """
 
     values: Tensors
     replaced: dict[str, int]
+    first: Callable[[Any], Any] | None = None
 
-    def __call__(self, model: Any) -> None:
+    def __call__(self, model: Any) -> Any:
+        model = model if self.first is None else self.first(model)
         if hasattr(model, "whole"):
             whole = model.whole(model.parameters())
             if compute_checksums(whole, self.replaced) == self.replaced:
                 model.load(whole.replace(self.values))
+        return model

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import CATALOGUE, dpsgd, fedavg, fedbuff, feddyn, fedprox, fedsgd, moon, prsgd
+from rolecall.architectures import CATALOGUE, dpsgd, fedavg, fedbuff, feddyn, fedprox, fedsgd, moon, prsgd, selsync
 from rolecall.architectures.base import Trainer
 from rolecall.core.notices import forget_warnings
 from rolecall.errors import ApplicationFailed, ConfigError
@@ -390,3 +390,32 @@ def test_a_layer_stays_in_evaluation_mode_beside_another_objective(layers):
     net = nn.Sequential(small_net(), nn.BatchNorm1d(3), nn.BatchNorm1d(3)).double()
     final = run(build(fedavg, net, objective=[Evaluating(layer) for layer in layers])).final
     assert [final[f"{index}.running_mean"].any() for index in (1, 2)] == [False, True]
+
+
+class Decaying(Objective):
+    def adjust_gradients(self, parameters, context):
+        for parameter in parameters.values():
+            parameter.grad += 0.5 * parameter.data
+
+
+class Clamping(Objective):
+    def on_end(self, net, context):
+        net.weight.data.clamp_(-0.1, 0.1)
+
+
+@pytest.mark.parametrize("objective", [Decaying(), Clamping()], ids=["adjust_gradients", "on_end"])
+def test_a_step_of_selsync_runs_the_methods_in_the_usual_order(objective):
+    torch.manual_seed(0)
+    net, x = nn.Linear(4, 2), torch.randn(40, 4)
+    y = x[:, :2].argmax(1)
+    data, model = ArrayDataset(x.numpy(), y.numpy()), TorchModel(net, clip_norm=0.1)
+    app = selsync.app(model, [(data, data)], rounds=5, lr=0.3, batch_size=40, objective=objective)
+    found = rc.run_sync(app, engine="sim").final
+    for _ in range(5):
+        net.zero_grad()
+        nn.functional.cross_entropy(net(x), y).backward()
+        nn.utils.clip_grad_norm_(net.parameters(), 0.1)
+        objective.adjust_gradients(dict(net.named_parameters()), None)
+        torch.optim.SGD(net.parameters(), 0.3).step()
+        objective.on_end(net, None)
+    np.testing.assert_allclose(found["weight"], net.weight.detach(), atol=1e-6)

@@ -11,6 +11,7 @@ import rolecall as rc
 from rolecall.architectures import (
     asp,
     dpsgd,
+    ebsp,
     etree,
     fedasync,
     fedat,
@@ -22,6 +23,7 @@ from rolecall.architectures import (
     prsgd,
     ps,
     scaffold,
+    selsync,
     ssp,
 )
 from rolecall.architectures.base import GradientAggregator, PushWorker
@@ -52,6 +54,10 @@ class WeighingByNorm(ssp.StaleSynchronousServer):
         return 1 / (1e-3 + update.values.norm())
 
 
+class WeighingElastic(ebsp.ElasticServer):
+    weigh = WeighingByNorm.weigh
+
+
 class Weighing(asp.AsynchronousServer):
     def weigh(self, update):
         return 0.5
@@ -74,6 +80,7 @@ def test_weights_from_the_gradients_are_the_same_with_shards():
         (asp, {"coordinator": Weighing}, True),
         (ps, {"coordinator": WeighingByNorm, "rule": "median"}, True),
         (ps, {"coordinator": WeighingByNorm}, False),
+        (ebsp, {"coordinator": WeighingElastic, "devices": [1, 1, 0.3, 1]}, True),
     ],
 )
 def test_a_weight_without_effect_gets_a_warning(builder, options, is_ignored, caplog):
@@ -274,3 +281,11 @@ def test_the_clients_of_all_tiers_train_under_a_limit_of_busy_workers():
     history = run(fedat, coordinator=Limited, clients=6, tiers=3, devices=[1, 1, 0.7, 0.7, 0.5, 0.5], rounds=10)
     merged = [each.values.get("merged_tier") for each in history.metrics]
     assert min(map(merged.count, (1, 2, 3))) >= 5
+
+
+def test_selsync_calls_an_override_of_run_steps():
+    class Resting(selsync.SelSyncWorker):
+        async def run_steps(self, params, round, steps, data=None):
+            return params
+
+    assert run(selsync, trainer=Resting).final.distance(run(selsync, lr=1e-12).final) < 1e-6

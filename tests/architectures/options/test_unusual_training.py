@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 import torch
 from torch import nn
 from torch.utils.data import StackDataset, TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import ditto, fedavg, feddyn, fedprox, fedrep, fedsgd, ifca, moon, scaffold
+from rolecall.architectures import ditto, edgegossip, fedavg, feddyn, fedprox, fedrep, fedsgd, ifca, moon, scaffold
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import Objective, ProximalTerm, TorchModel
 
 pytestmark = pytest.mark.filterwarnings("ignore:Full backward hook")
@@ -248,6 +251,18 @@ def test_a_closure_over_trained_layers_warns(caplog):
     assert "harmless" not in caplog.text
 
 
+@pytest.mark.filterwarnings("ignore:.*is deprecated:UserWarning")  # dynamo reads attributes of torch that are
+def test_compiled_layers_are_trained_without_a_warning(caplog):
+    forget_warnings()
+    plain = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 1))
+    whole, part = copy.deepcopy(plain), copy.deepcopy(plain)
+    whole.compile(backend="eager")
+    part[0] = torch.compile(part[0], backend="eager")
+    found = [run(fedavg, TorchModel(net, loss="mse")).final for net in (plain, whole, part)]
+    assert found[0].flat.tolist() == found[1].flat.tolist() == found[2].flat.tolist()
+    assert "not trained" not in caplog.text
+
+
 class Tagger(nn.Module):
     def __init__(self):
         super().__init__()
@@ -301,3 +316,18 @@ def test_feddyn_leaves_a_layer_alone_that_all_clients_have_frozen():
     apps = (feddyn.app(model, "digits", clients=3, rounds=rounds, seed=1) for rounds in (2, 5))
     early, late = (rc.run_sync(app, engine="sim").final for app in apps)
     assert (early["1.weight"] == late["1.weight"]).all() and (early["2.weight"] != late["2.weight"]).any()
+
+
+def test_edgegossip_draws_its_samples_if_the_evaluation_has_no_loss(caplog):
+    seen = set()
+
+    class Watching(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            seen.update(inputs[:, 0].tolist())
+
+    x = torch.linspace(0, 1, 200)[:, None]
+    model = TorchModel(nn.Linear(1, 1), loss="mse", evaluate=lambda net, loader, context: {"mae": 1.0})
+    data = TensorDataset(x, x)
+    options = {"batch_size": 8, "devices": [1], "budget_s": 1e-6, "objective": Watching(), "topology": "ring"}
+    rc.run_sync(edgegossip.app(model, [data] * 2, test=data, rounds=30, seed=1, **options), engine="sim")
+    assert len(seen) > 120 and "at random" in caplog.text

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedavg
+from rolecall.architectures import dpsgd, fedavg, fedrep, local_only
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint, write_checkpoint
-from rolecall.errors import ConfigError
+from rolecall.errors import ConfigError, DataError
 from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel, read_tables
 
 torch = pytest.importorskip("torch")
@@ -69,6 +69,74 @@ def test_other_frozen_weights_are_refused_without_the_saved_model(tmp_path):
         train(network(1), 4, resume=tmp_path)
     assert rc.Tensors.load(tmp_path / "best-model.safetensors") == first.best
     assert train(network(0), 4, resume=tmp_path).resumed_round == 2
+
+
+def layers(start):
+    return network(start).requires_grad_()
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("builder", "make", "engine"),
+    [
+        (fedavg, lambda start: TorchModel(layers(start), local="2.*"), "sim"),
+        (fedrep, layers, "sim"),
+        (fedrep, lambda start: nn.Sequential(network(start), nn.Linear(3, 3)), "local"),
+        (local_only, layers, "local"),
+        pytest.param(fedrep, layers, "processes", marks=pytest.mark.integration),
+    ],
+)
+def test_clients_that_first_train_after_a_resume_begin_with_the_same_personal_layers(builder, make, engine, tmp_path):
+    def run(start, rounds, **options):
+        app = builder.app(make(start), [DATA] * 8, fraction=0.25, rounds=rounds, seed=1)
+        return rc.run_sync(app, **options)
+
+    whole, first = run(0, 3), run(0, 1, checkpoints=tmp_path)
+    resumed = run(1, 3, resume=tmp_path, engine=engine)
+    assert len(whole.models) > len(first.models)
+    assert (resumed.final, resumed.models) == (whole.final, whole.models)
+
+
+@pytest.mark.parametrize("builder", [fedavg, dpsgd])
+@pytest.mark.parametrize("is_added", [False, True])
+def test_the_best_round_begins_anew_when_a_frozen_layer_is_added_or_removed(builder, is_added, tmp_path, caplog):
+    def make(has_layer):
+        net, shuffle = layers(0), nn.Linear(3, 3, bias=False).requires_grad_(False)
+        shuffle.weight.copy_(torch.eye(3).roll(1, 0))
+        return net.append(shuffle) if has_layer else net
+
+    def run(has_layer, rounds, **options):
+        app = builder.app(make(has_layer), [DATA, DATA], test=DATA, rounds=rounds, lr=0.3, seed=1)
+        return rc.run_sync(app, checkpoints=tmp_path, resume="last")
+
+    run(not is_added, 7)
+    assert run(not is_added, 8).best_round and "3.weight" not in caplog.text
+    resumed, net = run(is_added, 9), make(is_added)
+    assert resumed.best_round == 9 and "'3.weight'" in caplog.text
+    net.load_state_dict(rc.Tensors.load(tmp_path / "best-model.safetensors").torch())
+    assert rc.Tensors(net.state_dict()).allclose(rc.Tensors(resumed.final.torch()))
+
+
+def test_layers_in_another_order_are_named_on_resume(tmp_path, caplog):
+    class Net(nn.Module):
+        def __init__(self, order):
+            super().__init__()
+            for name in order:
+                self.add_module(name, nn.Linear(3, 3))
+
+        def forward(self, x):
+            return self.b(self.a(x))
+
+    train(Net("ab"), 1, checkpoints=tmp_path)
+    with pytest.raises(rc.errors.RolecallError):
+        train(Net("ba"), 2, resume=tmp_path)
+    assert "'b.weight' where the checkpoint has 'a.weight'" in caplog.text
+
+
+def test_a_checkpoint_is_not_read_as_weights(tmp_path):
+    train(network(0), 1, checkpoints=tmp_path)
+    with pytest.raises(DataError, match=r"is a checkpoint.*best-model\.safetensors"):
+        rc.Tensors.load(tmp_path / "best-checkpoint.safetensors")
 
 
 HIGH, LOW = (EarlyStopping(50, "f1", mode=mode) for mode in ("max", "min"))

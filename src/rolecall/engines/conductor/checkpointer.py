@@ -32,6 +32,7 @@ from rolecall.engines.recovery.checkpoints import Checkpoints, continue_time
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.engines.recovery.resuming import (
     choose_best,
+    find_other_layer,
     find_stopping_rule,
     require_same_frozen,
     require_same_legends,
@@ -109,15 +110,18 @@ class Checkpointer:
         self._criterion: str | None = None if self._rule is None else self._rule.criterion
         if self._metric is not None:
             self._criterion = f"main {self._metric}"
-        self._is_ranked_anew = checkpoints.has_outdated_scores(self._criterion)
-        if self._is_ranked_anew:
-            logger.warning("resume: earlier scores are of other test data, so only later rounds can be the best")
-            run.best = None
-            checkpoints.forget_best()
+        self._is_ranked_anew = False
+        if checkpoints.has_outdated_scores(self._criterion):
+            self._rank_anew("earlier scores are of other test data")
         if self._round and (rule := self._rule or find_stopping_rule(run.deployed)) is not None:
             run.outdated_round = self._round if checkpoints.has_outdated_scores(rule.criterion) else 0
         run.observers.append(self._observe)
         run.on_routine_ended = self._tell
+
+    def _rank_anew(self, reason: str) -> None:
+        logger.warning("resume: %s, so only later rounds can be the best", reason)
+        self._run.best, self._is_ranked_anew = None, True
+        self._checkpoints.forget_best()
 
     async def prepare(self) -> None:
         """Compare the roles, once they are set up, with the checkpoint that the run resumes from.
@@ -141,16 +145,16 @@ class Checkpointer:
     async def _compare_with(self, resumed: Checkpoint) -> None:
         checkpoints = self._checkpoints
         require_same_legends(resumed.legends, self._legends)
-        if not checkpoints.frozen and resumed.criterion == self._criterion:
-            return
         states, kept = self._read_states(resumed.roles)
         holder = self._find_holder(states, kept)
         if holder is None or holder in kept:
             return
-        if checkpoints.frozen and holder in self._places.roles.get(holder.home, ()):
+        if checkpoints.frozen is not None and holder in self._places.roles.get(holder.home, ()):
             wholes, _ = await self._call(Agent.whole_model, holder, nodes=[holder.home])
             if (whole := wholes.get(holder.home)) is not None:
                 await anyio.to_thread.run_sync(require_same_frozen, checkpoints.frozen, whole, holder)
+            if wholes and (name := find_other_layer(resumed.frozen, whole, states[holder])):
+                self._rank_anew(f"the model has gained or lost the frozen entry {name!r}")
         if resumed.criterion != self._criterion and not self._is_ranked_anew:
             await anyio.to_thread.run_sync(self._rescore, holder, None if self._is_asynchronous else states[holder])
 

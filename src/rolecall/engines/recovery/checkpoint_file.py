@@ -24,7 +24,7 @@ from rolecall.app.spec import dotted
 from rolecall.core.errors import ConfigError, DataError, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, MetricValue
-from rolecall.core.tensor_buffers import Array, read_safetensors
+from rolecall.core.tensor_buffers import CHECKPOINT_FORMAT_KEY, Array, read_safetensors
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.best import BestModel, ScoredRound
 from rolecall.engines.node.models import HeldModel
@@ -43,7 +43,7 @@ from rolecall.wire.serialization.segment_files import (
 
 FORMAT: Final = 3
 
-_VALUE, _FORMAT = "rolecall.value", "rolecall.format"
+_VALUE, _FORMAT = "rolecall.value", CHECKPOINT_FORMAT_KEY
 _DAMAGED_HINT: Final = "Copy it again, or resume from another checkpoint"
 _Rows = list[tuple[float, str, dict[str, MetricValue]]]
 START_FROM_WEIGHTS: Final = "To start from the weights only, load model.safetensors into your model, and omit resume"

@@ -540,9 +540,15 @@ def _check_layers(model: Any, role: RoleId, role_class: type[Role], saved: Tenso
         if other := [entry.name for entry in saved.spec if shapes.get(entry.name) != entry.shape]:
             text = "resume: the model of %s lacks its saved personal layer %r or has resized it, so it may fail. %s."
             logger.warning(text, role, min(other), NEW_RUN)
-    if not is_memory and hasattr(model, "whole") and (names := saved.keys() ^ model.parameters().keys()):
+    if is_memory or not hasattr(model, "whole"):
+        return
+    sent = model.parameters()
+    if names := saved.keys() ^ sent.keys():
         text = "resume: the model of %s exchanges other layers than before, such as %r, so its updates may fail. %s."
         logger.warning(text, role, min(names), NEW_RUN)
+    elif moved := next((pair for pair in zip(sent, saved, strict=True) if pair[0] != pair[1]), None):
+        text = "resume: the model of %s has %r where the checkpoint has %r, so its updates may fail. %s."
+        logger.warning(text, role, *moved, "Define the layers in their earlier order")
 
 
 def _other_shape(model: Any, params: Tensors) -> str | None:

@@ -221,6 +221,10 @@ class TorchModel:
         return bool(self._entries.local)
 
     @property
+    def _personal_names(self) -> list[str]:
+        return list(self._entries.local)
+
+    @property
     def _tied_names(self) -> Mapping[str, str]:
         return self._entries.ties
 

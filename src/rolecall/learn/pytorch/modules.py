@@ -19,7 +19,7 @@ from torch.nn.parameter import is_lazy
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import PrivateRandom, states
-from rolecall.learn.pytorch.internals import find_uncompiled, has_gradient_hooks, name_parameters
+from rolecall.learn.pytorch.internals import find_uncompiled, has_gradient_hooks, may_be_compiled, name_parameters
 
 _INITIAL = 0  # a purpose of a seed
 _ATOMS = frozenset((type(None), bool, int, float, str))
@@ -81,7 +81,9 @@ def copied(module: nn.Module) -> nn.Module:
 def _warn_of_closures(module: nn.Module) -> None:
     """Warn of functions in attributes that use the module's own parameters: copies share such functions."""
     for part in module.modules():
-        for name, value in vars(part).items():
+        # `torch.compile` leaves the functions that it has added out of a module's copies.
+        state = part.__getstate__() if may_be_compiled(part) else None  # type: ignore[no-untyped-call]
+        for name, value in (state if type(state) is dict else vars(part)).items():
             if type(value) is FunctionType and not set(module.parameters()).isdisjoint(_find_enclosed(value, part)):
                 warn_once(
                     f"{type(part).__name__}.{name} is a function that refers to layers of the original module. Clients "

@@ -67,7 +67,6 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
 
     stepping = rc.State(OptimizerMemory)
     receives = "gradient"
-    _has_combined = False
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
 
     lr: learn.LearningRate = options.LR
@@ -96,10 +95,6 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
 
     async def finish_round(self) -> None:
         await self._step_if_due()
-        has_rule = getattr(self, "update_rule", None) is not None
-        if (has_rule or not self._has_combined) and has_own_hook(type(self), "weigh"):
-            reason = "a rule combines the gradients" if has_rule else "each step uses one gradient"
-            warn_once(self, None, "`weigh` has no effect, since %s. Scale gradients in `on_update`.", reason)
 
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         await self._step_if_due()
@@ -108,7 +103,10 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     async def _step_if_due(self) -> None:
         if stalenesses := self._stalenesses:
             self._stalenesses = []
-            self._has_combined |= len(stalenesses) > 1
+            has_rule = getattr(self, "update_rule", None) is not None
+            if (has_rule or len(stalenesses) == 1) and has_own_hook(type(self), "weigh"):
+                case = "a rule" if has_rule else "a step along a single gradient"
+                warn_once(self, None, "`weigh` has no effect on %s. Scale gradients in `on_update`.", case)
             lr = learn.lr_at(self.lr, self.state.round + 1)
             await self._step(lr, max(stalenesses), self.scale_lr(len(stalenesses)))
 
