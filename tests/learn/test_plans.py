@@ -32,3 +32,7 @@ def test_or_where_it_has_stopped_falling() -> None:
 def test_no_steps_at_all() -> None:
     with pytest.raises(ConfigError, match="0 steps"):
         FixedPlan(0)
+
+
+def test_a_negative_loss_does_not_end_a_round_by_default():
+    assert len(steps(EarlyStop(FixedPlan(3)), [-1.0, -2.0, -3.0, -4.0])) == 3

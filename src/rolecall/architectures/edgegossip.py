@@ -118,10 +118,10 @@ class EdgeGossipNode(GossipNode, takes="rounds batch_size lr test_every budget_s
             return [model.evaluate(own, part_of(self.data, group[:1])).loss for group in groups]
 
         losses = await self.compute(computation(score_groups, model, self.data), cost=len(groups) / 3)
-        if np.isnan(losses).all():  # else the same groups would come first in every round
-            warn_once(self, None, "it takes samples at random, for lack of a loss. Let evaluate= return one.")
-            losses = rng.random(len(groups)).tolist()
-        ranked: list[int] = np.argsort(-np.array(losses), kind="stable").tolist()
+        if len(np.unique(losses)) == 1 < len(groups):
+            warn_once(self, None, "the loss of every single sample is %s, so it takes samples at random.", losses[0])
+        ties = rng.random(len(groups))  # else the same groups would come first in every round
+        ranked: list[int] = np.lexsort((ties, -np.array(losses))).tolist()
         return _take_first_of_each_label(np.concatenate([groups[at] for at in ranked]), self._labels, count)
 
 

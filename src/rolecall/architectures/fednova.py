@@ -20,6 +20,7 @@ from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base import Coordinator, Trainer
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
+from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ClipNorm, PlanStep, Update, mean_metrics
 
@@ -34,9 +35,11 @@ class CountingTrainer(Trainer):
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         update = await super().fitted(params, step, seed)
-        per_epoch = 1 if getattr(self.model, "_is_solver", False) else math.ceil(len(self.data) / step.batch_size)
-        all_batches = step.epochs * per_epoch  # for models that do not say
-        steps = self.steps_made or update.metrics.get("steps") or self._given_local_steps or all_batches
+        if not (steps := self.steps_made or update.metrics.get("steps")):
+            size = getattr(self.model, "_choose_step_size", min)(len(self.data), step.batch_size)
+            steps = self._given_local_steps or step.epochs * math.ceil(len(self.data) / size)
+            if getattr(self.model, "has_own_training", False):
+                warn_once("fednova sees no optimizer, and counts one step for each batch. Return `steps` as a metric.")
         fewer = Tensors({f"steps/{name}": np.array([count]) for name, count in self._layer_steps.items()})
         extra = update.extra | fewer if fewer else update.extra
         return structs.replace(update, metrics={**update.metrics, "steps": steps}, extra=extra)

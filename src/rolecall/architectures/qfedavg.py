@@ -38,6 +38,8 @@ class LossReportingTrainer(Trainer):
         if not self._has_checked_lr and not await self.compute(follows_lr, self.model, cost=0):
             problem = "its step assumes the builder's lr, while the model's optimizer trains at a rate of its own"
             warn_once(f"qfedavg: {problem}. Unless you have, give that rate as lr= too.")
+        if not self._has_checked_lr and getattr(self.model, "_sums_loss", False):
+            warn_once("qfedavg: its step assumes a mean loss, and is far too short for a sum. Use reduction='mean'.")
         self._has_checked_lr = True
         return structs.replace(update, metrics={**update.metrics, "initial_loss": score.loss, "lr": step.lr})
 

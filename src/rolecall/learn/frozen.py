@@ -18,6 +18,15 @@ logger = logging.getLogger(__name__)
 NEW_RUN = "To train or share other layers, load the saved model into the module and start a new run"
 
 
+def read_whole(model: Any) -> Tensors | None:
+    """Return all entries of a model, also those that are not sent; None for an object that is no `Model`."""
+    if not (hasattr(model, "parameters") and hasattr(model, "load")):
+        return None
+    params = model.parameters()
+    whole: object = model.whole(params) if hasattr(model, "whole") else params
+    return whole if isinstance(whole, Tensors) else None
+
+
 def compute_checksums(tensors: Tensors, names: Iterable[str]) -> dict[str, int]:
     """Return the CRC-32 of those of the named entries that exist."""
     return {name: zlib.crc32(np.ravel(tensors[name]).view(np.uint8).data) for name in names if name in tensors}
@@ -67,8 +76,6 @@ class FrozenRestorer:
 
     def __call__(self, model: Any) -> Any:
         model = model if self.first is None else self.first(model)
-        if hasattr(model, "whole"):
-            whole = model.whole(model.parameters())
-            if compute_checksums(whole, self.replaced) == self.replaced:
-                model.load(whole.replace(self.values))
+        if (whole := read_whole(model)) and compute_checksums(whole, self.replaced) == self.replaced:
+            model.load(whole.replace(self.values))
         return model

@@ -182,7 +182,8 @@ class Rule(Protocol):
 class WeightedMean:
     """The mean, weighted by samples (FedAvg), equally, or by the inverse of the training loss.
 
-    Weighting by loss raises `CallerError` for a negative loss.
+    Weighting by loss raises `CallerError` for a negative loss. It ignores the number of samples, so a tiny client that
+    fits its data perfectly gets nearly all the weight.
     """
 
     def __init__(self, weighting: Weighting = "samples") -> None:

@@ -77,7 +77,7 @@ class FixedPlan:
 class EarlyStop:
     """Ends another plan's round early, when the loss is below `loss` or falls by less than `least` in a step."""
 
-    def __init__(self, plan: TrainingPlan | None = None, loss: float = 0.0, least: float = 0.0) -> None:
+    def __init__(self, plan: TrainingPlan | None = None, loss: float = -math.inf, least: float = 0.0) -> None:
         self.plan = plan or FixedPlan(steps=10)
         self.loss, self.least = loss, least
 

@@ -10,7 +10,20 @@ from torch import nn
 from torch.utils.data import StackDataset, TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import ditto, edgegossip, fedavg, feddyn, fedprox, fedrep, fedsgd, ifca, moon, scaffold
+from rolecall.architectures import (
+    ditto,
+    edgegossip,
+    fedavg,
+    feddyn,
+    fednova,
+    fedprox,
+    fedrep,
+    fedsgd,
+    ifca,
+    moon,
+    qfedavg,
+    scaffold,
+)
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import Objective, ProximalTerm, TorchModel
 
@@ -318,7 +331,8 @@ def test_feddyn_leaves_a_layer_alone_that_all_clients_have_frozen():
     assert (early["1.weight"] == late["1.weight"]).all() and (early["2.weight"] != late["2.weight"]).any()
 
 
-def test_edgegossip_draws_its_samples_if_the_evaluation_has_no_loss(caplog):
+@pytest.mark.parametrize("measured", [{"mae": 1.0}, {"loss": 0.0}], ids=["no loss", "equal losses"])
+def test_edgegossip_draws_its_samples_if_no_loss_tells_them_apart(measured, caplog):
     seen = set()
 
     class Watching(Objective):
@@ -326,8 +340,46 @@ def test_edgegossip_draws_its_samples_if_the_evaluation_has_no_loss(caplog):
             seen.update(inputs[:, 0].tolist())
 
     x = torch.linspace(0, 1, 200)[:, None]
-    model = TorchModel(nn.Linear(1, 1), loss="mse", evaluate=lambda net, loader, context: {"mae": 1.0})
+    model = TorchModel(nn.Linear(1, 1), loss="mse", evaluate=lambda net, loader, context: measured)
     data = TensorDataset(x, x)
     options = {"batch_size": 8, "devices": [1], "budget_s": 1e-6, "objective": Watching(), "topology": "ring"}
     rc.run_sync(edgegossip.app(model, [data] * 2, test=data, rounds=30, seed=1, **options), engine="sim")
     assert len(seen) > 120 and "at random" in caplog.text
+
+
+@pytest.mark.parametrize("reduction", ["mean", "sum"])
+def test_qfedavg_warns_of_a_summed_loss(reduction, caplog):
+    forget_warnings()
+    run(qfedavg, TorchModel(nn.Linear(3, 1), loss=nn.MSELoss(reduction=reduction)), lr=0.01)
+    assert ("assumes a mean loss" in caplog.text) == (reduction == "sum")
+
+
+@pytest.mark.parametrize("reports", [False, True])
+def test_fednova_asks_for_the_steps_of_a_loop_without_an_optimizer(reports, caplog):
+    def train(net, loader, context):
+        for _ in range(5):
+            x, y = next(iter(loader))
+            (gradient,) = torch.autograd.grad(nn.functional.mse_loss(net(x), y), net.weight)
+            net.weight.data -= context.lr * gradient
+        return {"steps": 5} if reports else {}
+
+    forget_warnings()
+    model, sites = TorchModel(nn.Linear(3, 1), loss="mse", train=train), [SITES[0], TensorDataset(X[:4], X[:4, :1])]
+    nova, plain = (run(builder, model, sites, batch_size=4).final for builder in (fednova, fedavg))
+    assert nova.allclose(plain, atol=1e-6) == reports != ("one step for each batch" in caplog.text)
+
+
+@pytest.mark.parametrize("labels", [[0, 1, 255, -100], [0, 1, 2, 3, 5]], ids=["ignored", "counts"])
+def test_integer_targets_that_are_no_classes_get_a_warning(labels, caplog):
+    forget_warnings()
+    model = TorchModel(nn.Linear(3, 2), loss=lambda outputs, targets: (outputs[:, 0] - targets).square().mean())
+    model.evaluate(model.parameters(), TensorDataset(X[: len(labels)], torch.tensor(labels)))
+    assert ("give them as floats" in caplog.text) == (5 in labels)
+
+
+def test_a_last_test_batch_of_one_sample_works_with_the_statistics_of_batches():
+    x = torch.randn(251, 3, generator=torch.Generator().manual_seed(0))
+    net = nn.Sequential(nn.BatchNorm1d(3, track_running_stats=False), nn.Linear(3, 1))
+    model, y = TorchModel(net, loss="mse"), x[:, :1]
+    expected = nn.functional.mse_loss(torch.cat([net(x[:249]), net(x[249:])]), y).item()
+    assert model.evaluate(model.parameters(), TensorDataset(x, y)).loss == pytest.approx(expected)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from functools import partial
 
 import msgspec
 import numpy as np
@@ -12,7 +13,7 @@ import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg, fedrep, local_only
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint, write_checkpoint
 from rolecall.errors import ConfigError, DataError
-from rolecall.learn import ArrayDataset, EarlyStopping, TorchModel, read_tables
+from rolecall.learn import ArrayDataset, EarlyStopping, Objective, SklearnModel, TorchModel, read_tables
 
 torch = pytest.importorskip("torch")
 
@@ -115,6 +116,64 @@ def test_the_best_round_begins_anew_when_a_frozen_layer_is_added_or_removed(buil
     assert resumed.best_round == 9 and "'3.weight'" in caplog.text
     net.load_state_dict(rc.Tensors.load(tmp_path / "best-model.safetensors").torch())
     assert rc.Tensors(net.state_dict()).allclose(rc.Tensors(resumed.final.torch()))
+
+
+class Features(nn.Module):
+    def __init__(self, start, is_buffer):
+        super().__init__()
+        self.head, projection = nn.utils.spectral_norm(layers(start)[2]), torch.randn(3, 8)
+        self.register_buffer("mask", torch.ones(8), persistent=False)
+        if is_buffer:
+            self.register_buffer("projection", projection, persistent=False)
+        else:
+            self.projection = projection
+
+    def forward(self, x):
+        return self.head((x @ self.projection).cos() * self.mask)
+
+
+class Distilling(Objective):
+    teacher: nn.Module
+
+    def penalty(self, net, inputs, outputs, context):
+        return (outputs - self.teacher(inputs).detach()).square().mean()
+
+
+def with_own_encoder(app, start):
+    return rc.replace(app, "client2/trainer", model=TorchModel(network(start + 5)))
+
+
+@pytest.mark.parametrize(
+    ("make", "named"),
+    [
+        (lambda app, start: app(Features(start, True)), "'projection'"),
+        (lambda app, start: app(TorchModel(Features(start, False))), "'projection'"),
+        (lambda app, start: app(layers(0), objective=Distilling(layers(start))), "objective"),
+        (lambda app, start: with_own_encoder(app(network(0)), start), "client2/trainer"),
+    ],
+    ids=["buffer", "attribute", "teacher", "site"],
+)
+def test_changed_tensors_that_no_checkpoint_holds_get_a_warning(make, named, tmp_path, caplog):
+    def run(start, rounds):
+        app = make(partial(fedavg.app, data=[DATA, DATA], test=DATA, rounds=rounds, seed=1), start)
+        rc.run_sync(app, checkpoints=tmp_path, resume="last")
+        return [line for line in caplog.messages if "cannot restore" in line]
+
+    assert not run(0, 1) and not run(0, 2)
+    (line,) = run(1, 3)
+    assert named in line and "mask" not in line and "head" not in line
+
+
+def test_local_only_resumes_with_the_initial_weights_of_a_model_without_torch(tmp_path):
+    from sklearn.linear_model import SGDClassifier
+
+    def run(start, rounds, **options):
+        model = SklearnModel(SGDClassifier(), inputs=3, classes=3)
+        model.load(model.parameters().replace(model.parameters().only("trained") + start))
+        return rc.run_sync(local_only.app(model, [DATA] * 8, fraction=0.25, rounds=rounds, seed=1), **options)
+
+    run(0, 1, checkpoints=tmp_path)
+    assert run(1, 3, resume=tmp_path).models == run(0, 3).models
 
 
 def test_layers_in_another_order_are_named_on_resume(tmp_path, caplog):

@@ -188,3 +188,12 @@ def test_the_recall_of_an_absent_class_is_undefined_even_if_it_is_predicted():
     data = ArrayDataset(X, np.maximum(CLASSES.y, 1))
     wanted = metrics.recall_score(data.y, fitted.predict(X), average=None, labels=[1, 2])
     assert_close([[*model.evaluate(model.parameters(), data).metrics.values()]], [[math.nan, *wanted]])
+
+
+def test_fednova_counts_the_batches_of_the_estimator():
+    x = np.random.default_rng(0).normal(size=(230, 4))
+    sites = [ArrayDataset(part, (part[:, 0] > 0).astype(int), 2) for part in (x[:200], x[200:])]
+    model = SklearnModel(MLPClassifier((4,), solver="sgd", batch_size=200), inputs=4, classes=2)
+    apps = (builder.app(model, sites, test=sites[0], rounds=2, seed=1) for builder in (fednova, fedavg))
+    nova, plain = (rc.run_sync(app, engine="sim").final for app in apps)
+    assert nova.allclose(plain, atol=1e-7)

@@ -52,6 +52,7 @@ from rolecall.engines.recovery.checkpoint_file import (
     write_checkpoint,
 )
 from rolecall.engines.recovery.checkpoint_file import Checkpoint as Checkpoint
+from rolecall.engines.recovery.constants import hash_constants, warn_of_other_constants
 from rolecall.engines.recovery.ledger import Ledger
 from rolecall.engines.recovery.ledger_places import ACCOUNT_FILE, find_privacy_mismatch, open_ledger
 from rolecall.engines.recovery.parts import describe_parts
@@ -393,16 +394,18 @@ def checkpoints_for(
     parameters = (
         _describe_settings(deployed.app) | describe_parts(deployed.app) | {_TEST_DATA: _describe_test(deployed)}
     )
+    constants = hash_constants(deployed.app)
     if file is None:
-        return Checkpoints(place, every, None, None, data, parameters)
+        return Checkpoints(place, every, None, None, data, parameters | constants)
     resumed = _fitting(file, deployed)
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
     _warn_of_other_parameters(resumed.parameters, parameters)
+    warn_of_other_constants(resumed.parameters, constants)
     if isinstance(rounds := deployed.app.parameters.get("rounds"), int) and rounds < resumed.round:
         text = "resume: rounds is %d, but the checkpoint is of round %d already. It is the total, so raise it to go on"
         logger.warning(text, rounds, resumed.round)
-    return Checkpoints(place, every, resumed, file, data, parameters)
+    return Checkpoints(place, every, resumed, file, data, parameters | constants)
 
 
 def continue_time(metrics: Iterable[Metric], earlier: Sequence[Metric]) -> list[Metric]:

@@ -66,14 +66,19 @@ def restore_frozen(deployed: Deployment, checkpoints: Checkpoints) -> Deployment
     if source.restore is not None or (resumed.frozen == {} and not is_initial):
         return deployed
     model = built(source, seed_for(deployed.app.seed or 0, "element", "model"), resumed.preprocessing)
-    if not hasattr(model, "whole"):
-        return deployed
     personal = _list_personal(model, holder.role_class) if is_initial else []
     if resumed.frozen == {} and not personal:
         return deployed
-    from rolecall.learn.frozen import FrozenRestorer, compute_checksums, compute_frozen_checksums, find_differences
+    from rolecall.learn.frozen import (
+        FrozenRestorer,
+        compute_checksums,
+        compute_frozen_checksums,
+        find_differences,
+        read_whole,
+    )
 
-    whole = model.whole(model.parameters())
+    if (whole := read_whole(model)) is None:
+        return deployed
     frozen = compute_frozen_checksums(whole, model.parameters())
     if not personal and not (frozen if resumed.frozen is None else find_differences(resumed.frozen, frozen)):
         return deployed

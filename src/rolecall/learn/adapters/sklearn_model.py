@@ -144,10 +144,7 @@ class SklearnModel(ModelAdapter):
         lr, own_size = self._choose_lr(lr), getattr(estimator, "batch_size", None)
         if own_size != "auto" and batch_size not in (own_size, DEFAULT_BATCH_SIZE):
             warn_once(f"SklearnModel: batch_size= has no effect, since {type(estimator).__name__} has its own batches.")
-        settings = {
-            "warm_start": True,
-            "batch_size": min(len(y), own_size if own_size not in (None, "auto") else batch_size),
-        }
+        settings: dict[str, Any] = {"warm_start": True, "batch_size": self._choose_step_size(len(y), batch_size)}
         settings |= {self._rate: lr} if self._can_set_lr else {}
         if hasattr(estimator, "partial_fit"):
             settings["warm_start"] = False  # or an MLP would demand every class of each client
@@ -213,6 +210,11 @@ class SklearnModel(ModelAdapter):
             estimator.fit(np.pad(x, ((0, len(absent)), (0, 0))), np.r_[y, absent], sample_weight=weights)
         else:
             estimator.fit(x, y)
+
+    def _choose_step_size(self, samples: int, batch_size: int) -> int:
+        """Return how many samples one step of the estimator reads; a solver's epoch counts as one step."""
+        own_size = getattr(self._template, "batch_size", 1)
+        return samples if self._is_solver else min(samples, batch_size if own_size in (None, "auto") else own_size)
 
     def _compute_loss(self, estimator: Any, x: Array, y: Array) -> float:
         if self._classes is None:

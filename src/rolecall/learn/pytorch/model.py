@@ -221,6 +221,10 @@ class TorchModel:
         return bool(self._entries.local)
 
     @property
+    def _sums_loss(self) -> bool:
+        return bool(self._loss.is_sum)
+
+    @property
     def _personal_names(self) -> list[str]:
         return list(self._entries.local)
 

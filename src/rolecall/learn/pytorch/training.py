@@ -403,7 +403,10 @@ def _test_batches(
 
     usual = TEXT_TEST_BATCH if needs_small_batches(module) else TEST_BATCH
     size = min(TEST_BATCH, loader_batch_size(data) or usual)  # a user's may be all that memory has room for
-    first, *rest = in_order(len(data), size)
+    batches = in_order(len(data), size)
+    if 2 < size < len(data) and len(batches[-1]) == 1 and _uses_batch_statistics(module):  # one sample has none
+        batches[-2:] = np.split(np.concatenate(batches[-2:]), [size - 1])
+    first, *rest = batches
     threads = min(TEST_THREADS, usable_cores(), len(rest) // 2)
     may_spread = threads > 1 and not stream.may_draw and asyncio._get_running_loop() is None
     before = memories(module) if may_spread and all(value.is_cpu for value in module.parameters()) else None
@@ -453,6 +456,10 @@ class _Mean:
     @property
     def value(self) -> float:
         return self._sum / self.count if self.count else float("nan")
+
+
+def _uses_batch_statistics(module: nn.Module) -> bool:
+    return any(isinstance(part, BatchNorm) and part.running_mean is None for part in module.modules())
 
 
 def in_order(samples: int, batch_size: int) -> list[Indices]:

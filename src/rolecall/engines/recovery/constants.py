@@ -1,0 +1,69 @@
+"""Hashes the tensors that a script has made and that no checkpoint holds, so that a resume can name changed ones.
+
+What a class or factory makes needs no hash: it draws from the run's seed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from rolecall.app.population import sample_roles
+from rolecall.app.spec import App
+
+logger = logging.getLogger(__name__)
+
+
+def hash_constants(app: App) -> dict[str, str]:
+    """Return the hashes by what they are of, given an expanded application; blocks."""
+    given: dict[int, tuple[str, str, Any]] = {}
+    roles = {f"{node}/{name}": role for node, own in sample_roles(app).items() for name, role in own.items()}
+    for role in sorted(roles, key=lambda role: role != app.model):
+        for name, spec in roles[role].elements.items():
+            value = spec.options.get("make", spec.options.get("objectives", spec.value))
+            if name == "model" or name.endswith("objective"):
+                given.setdefault(id(value), (role, name, value))
+    if not given:
+        return {}
+    from rolecall.runtime.hosting.contents import is_module  # numpy is slow to import
+    from rolecall.runtime.hosting.weights import find_weights, hash_weights
+
+    found: dict[str, str | None] = {}
+    frozen: dict[str, list[Any]] = {}
+    for role, name, value in given.values():
+        if name != "model":
+            found[f"the tensors in the {name.replace('_', ' ')} of {role}"] = hash_weights(list(find_weights(value)))
+        elif is_module(module := getattr(value, "_module", value)):
+            found |= {f"{key!r} in the model of {role}": hash_weights([each]) for key, each in _find_unsaved(module)}
+            frozen[role] = [each for each in module.parameters() if not each.requires_grad]
+        else:
+            frozen[role] = []
+    if len(frozen) > 1:  # only the frozen weights of the first model, and those equal to them, are restored
+        hashes = {role: hash_weights(weights) for role, weights in frozen.items()}
+        first = next(iter(hashes.values()))
+        found |= {f"the frozen weights of {role}": own for role, own in hashes.items() if own != first}
+    return {key: digest for key, digest in found.items() if digest}
+
+
+def _find_unsaved(module: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the buffers and attributes that are neither in `state_dict()` nor computed from its entries."""
+    import torch
+
+    saved = {*module.state_dict()}
+    for prefix, layer in module.named_modules():
+        for name, value in (*layer.named_buffers(recurse=False), *vars(layer).items()):
+            key = f"{prefix}.{name}".lstrip(".")
+            is_derived = not saved.isdisjoint((key, f"{key}_orig", f"{key}_v"))  # as by pruning and `weight_norm`
+            if isinstance(value, torch.Tensor) and not (is_derived or value.requires_grad or value.is_meta):
+                yield key, value
+
+
+def warn_of_other_constants(before: Mapping[str, str], now: Mapping[str, str]) -> None:
+    """Name what has another hash than in the checkpoint."""
+    if changed := [name for name, digest in now.items() if before.get(name, digest) != digest]:
+        logger.warning(
+            "resume: %s%s had other values, which a checkpoint cannot restore. If they are random, call "
+            "torch.manual_seed before making them, and start again.",
+            changed[0], f" (and {len(changed) - 1} more)" if len(changed) > 1 else "",
+        )  # fmt: skip
