@@ -118,8 +118,9 @@ class EdgeGossipNode(GossipNode, takes="rounds batch_size lr test_every budget_s
             return [model.evaluate(own, part_of(self.data, group[:1])).loss for group in groups]
 
         losses = await self.compute(computation(score_groups, model, self.data), cost=len(groups) / 3)
-        if len(np.unique(losses)) == 1 < len(groups):
-            warn_once(self, None, "the loss of every single sample is %s, so it takes samples at random.", losses[0])
+        if round and len(np.unique(losses)) == 1 < len(groups):  # the initial model may well give equal losses
+            text = "round %d: the loss of each single sample is %g, so it takes samples at random. %s."
+            warn_once(self, None, text, round + 1, losses[0], "To rank them, let evaluate= return a loss for each")
         ties = rng.random(len(groups))  # else the same groups would come first in every round
         ranked: list[int] = np.lexsort((ties, -np.array(losses))).tolist()
         return _take_first_of_each_label(np.concatenate([groups[at] for at in ranked]), self._labels, count)

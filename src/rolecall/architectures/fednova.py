@@ -38,7 +38,8 @@ class CountingTrainer(Trainer):
         if not (steps := self.steps_made or update.metrics.get("steps")):
             size = getattr(self.model, "_choose_step_size", min)(len(self.data), step.batch_size)
             steps = self._given_local_steps or step.epochs * math.ceil(len(self.data) / size)
-            if getattr(self.model, "has_own_training", False):
+            is_own = getattr(self.model, "has_own_training", False)
+            if is_own and update.params.only("trained") != params.only("trained"):
                 warn_once("fednova sees no optimizer, and counts one step for each batch. Return `steps` as a metric.")
         fewer = Tensors({f"steps/{name}": np.array([count]) for name, count in self._layer_steps.items()})
         extra = update.extra | fewer if fewer else update.extra

@@ -36,7 +36,7 @@ from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNee
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Dataset, apply_gradient, lr_at
+from rolecall.learn import Dataset, apply_gradient, gradient_at, lr_at
 from rolecall.learn.model import computation
 from rolecall.learn.objectives import overrides
 
@@ -154,11 +154,18 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
     async def _step(self, params: Tensors, round: int, chunk: Dataset, batch: int) -> tuple[Tensors, float | None]:
         """Return the model after one step, and the norm of the gradient; None if the step was discarded."""
         lr = lr_at(self.lr, round + 1)
-        if self._needs_whole_steps():
+        has_gradient = not any(getattr(self.model, name, False) for name in ("has_own_training", "has_personal_layers"))
+        if not has_gradient or self._has_step_hooks():
             trained = await self.run_steps(params, round, range(batch, batch + 1), chunk)
             if trained is params:
                 return params, None
-            return trained, await merging(self, params, trained.distance, params) / (lr or 1.0)
+            if not has_gradient:
+                return trained, await merging(self, params, trained.distance, params) / (lr or 1.0)
+            settings = {"step": batch, "seed": self.seed("batches"), **self._batch_settings(chunk, round)}
+            measure = partial(gradient_at, self.model, params, chunk, **settings)
+            measured = await self.compute(computation(measure, self.model, chunk), cost=0)
+            norm = await merging(self, params, measured.values.norm)
+            return trained, norm if math.isfinite(norm) else None
         if (gradient := await self.try_gradient(params, batch, chunk)) is None:
             return params, None
         step = partial(apply_gradient, self.model, params, gradient, lr=lr, memory=self.state.memory)
@@ -166,14 +173,12 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         self.state.memory = found.memory
         return found.update.params, await merging(self, params, gradient.values.norm)
 
-    def _needs_whole_steps(self) -> bool:
-        """Return whether a step is more than a gradient and its application."""
-        hooks = ("on_start", "adjust_gradients", "on_end")
-        return (
-            any(getattr(self.model, name, False) for name in ("has_own_training", "has_personal_layers"))
-            or any(overrides(each, hook) for each in getattr(self, "local_objective", ()) for hook in hooks)
-            or has_own_hook(type(self), "run_steps")
-        )
+    def _has_step_hooks(self) -> bool:
+        """Return whether the user's code makes a step more than a gradient and its application."""
+        hooks = ("on_start", "on_end", *(["adjust_gradients"] if getattr(self.model, "clip_norm", None) else []))
+        objectives = getattr(self, "local_objective", ())
+        has_hook = any(overrides(each, hook) for each in objectives for hook in hooks)
+        return has_hook or has_own_hook(type(self), "run_steps")
 
     async def _next_batch(self) -> tuple[Dataset, int]:
         """Return the data of the next step, and the number of its batch in their sequence of epochs."""

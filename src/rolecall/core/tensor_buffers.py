@@ -400,7 +400,7 @@ def read_tensors(path: Path) -> tuple[Layout, tuple[Array, ...]]:
     """Return the layout and the buffers of a file; raise `DataError` if it is missing, damaged or of unknown dtypes."""
     with _open_safetensors(path) as (metadata, entries, read_into):
         if CHECKPOINT_FORMAT_KEY in metadata:
-            hint = "Load model.safetensors or best-model.safetensors beside it, or give it as resume="
+            hint = "The weights are in model.safetensors and best-model.safetensors beside it"
             raise DataError(path, "this is a checkpoint, not a model", hint)
         order = _stored(metadata, _ORDER_KEY, list[str]) or []
         parts = _stored(metadata, _PARTS_KEY, dict[str, Part]) or {}

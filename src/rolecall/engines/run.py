@@ -49,7 +49,7 @@ from rolecall.engines.recovery.checkpoints import (
     to_resume,
     warn_of_replaced_seed,
 )
-from rolecall.engines.recovery.resuming import restore_frozen
+from rolecall.engines.recovery.layers import restore_layers
 from rolecall.observe.failures import causes
 from rolecall.observe.trace_recorder import record_trace
 from rolecall.observe.trackers import tracked
@@ -207,7 +207,7 @@ async def run(
         kept = await anyio.to_thread.run_sync(checkpoints_for, deployed, checkpoints, checkpoint_every, resume)
         if kept is not None:
             await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming or is_requeued)
-            deployed = await anyio.to_thread.run_sync(restore_frozen, deployed, kept)
+            deployed = await anyio.to_thread.run_sync(restore_layers, deployed, kept)
         state = RunState(
             deployed,
             [*recorders, *map(_Guarded, observers)],

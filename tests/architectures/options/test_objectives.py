@@ -419,3 +419,16 @@ def test_a_step_of_selsync_runs_the_methods_in_the_usual_order(objective):
         torch.optim.SGD(net.parameters(), 0.3).step()
         objective.on_end(net, None)
     np.testing.assert_allclose(found["weight"], net.weight.detach(), atol=1e-6)
+
+
+def test_the_votes_of_selsync_do_not_depend_on_a_hook_that_changes_nothing():
+    class Idle(Objective):
+        def on_end(self, net, context):
+            pass
+
+    def count(**options):
+        model = TorchModel(small_net(), optimizer=torch.optim.Adam)
+        history = run(build(selsync, model, rounds=40, lr=0.01, window=3, delta=0.05, smoothing=0.5, **options))
+        return history.curve("synchronized")
+
+    assert count(objective=Idle()) == count()

@@ -378,8 +378,11 @@ def test_integer_targets_that_are_no_classes_get_a_warning(labels, caplog):
 
 
 def test_a_last_test_batch_of_one_sample_works_with_the_statistics_of_batches():
+    def evaluate(net, loader, context):
+        return {"loss": torch.cat([(net(x) - y).square() for x, y in loader]).mean().item()}
+
     x = torch.randn(251, 3, generator=torch.Generator().manual_seed(0))
     net = nn.Sequential(nn.BatchNorm1d(3, track_running_stats=False), nn.Linear(3, 1))
-    model, y = TorchModel(net, loss="mse"), x[:, :1]
-    expected = nn.functional.mse_loss(torch.cat([net(x[:249]), net(x[249:])]), y).item()
-    assert model.evaluate(model.parameters(), TensorDataset(x, y)).loss == pytest.approx(expected)
+    expected = nn.functional.mse_loss(net(x), x[:, :1]).item()
+    for model in (TorchModel(net, loss="mse"), TorchModel(net, loss="mse", evaluate=evaluate)):
+        assert model.evaluate(model.parameters(), TensorDataset(x, x[:, :1])).loss == pytest.approx(expected)

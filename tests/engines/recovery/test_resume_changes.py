@@ -118,6 +118,55 @@ def test_the_best_round_begins_anew_when_a_frozen_layer_is_added_or_removed(buil
     assert rc.Tensors(net.state_dict()).allclose(rc.Tensors(resumed.final.torch()))
 
 
+def test_personal_layers_are_not_restored_from_the_model_of_another_run(tmp_path, caplog):
+    def run(start, rounds, **options):
+        return rc.run_sync(fedrep.app(layers(start), [DATA] * 8, fraction=0.25, rounds=rounds, seed=1), **options)
+
+    run(0, 1, checkpoints=tmp_path)
+    run(7, 1, checkpoints=tmp_path / "other")
+    shutil.copy(tmp_path / "other/model.safetensors", tmp_path)
+    assert run(0, 3, resume=tmp_path, checkpoints=tmp_path / "same").models == run(0, 3).models
+    assert "resume:" not in caplog.text
+    run(1, 3, resume=tmp_path, checkpoints=tmp_path / "changed")
+    assert "begin with other values of '2.weight'" in caplog.text
+
+
+def test_a_renamed_frozen_layer_is_refused_unless_it_has_its_values(tmp_path, caplog):
+    def wrapped(start):
+        body, *rest = network(start)
+        return nn.Sequential(nn.Sequential(body), *rest)
+
+    first = train(network(0), 2, checkpoints=tmp_path)
+    with pytest.raises(ConfigError, match=r"lost '0.weight', '0.bias' and gained '0.0.weight'"):
+        train(wrapped(1), 4, resume=tmp_path)
+    assert rc.Tensors.load(tmp_path / "model.safetensors") == first.final
+    assert train(wrapped(0), 4, resume=tmp_path).curve("loss") == train(network(0), 4).curve("loss")
+    assert "resume:" not in caplog.text
+
+
+def test_an_added_personal_layer_needs_a_round_that_tests_it(tmp_path):
+    def train(model, rounds, **options):
+        return rc.run_sync(fedavg.app(model, [DATA, DATA], rounds=rounds, seed=1), **options)
+
+    first = train(layers(0), 2, checkpoints=tmp_path)
+    model = TorchModel(layers(0).append(nn.Linear(3, 3)), local="3.*")
+    with pytest.raises(ConfigError, match=r"gained '3.weight', '3.bias', and no round is left"):
+        train(model, 2, resume=tmp_path)
+    assert rc.Tensors.load(tmp_path / "model.safetensors") == first.final
+    assert train(model, 3, resume=tmp_path).best_round == 3
+
+
+def test_unchanged_frozen_layers_are_not_reported(tmp_path, caplog):
+    for rounds in (1, 2):  # the frozen layer is among the personal ones
+        model = TorchModel(nn.Sequential(network(0), nn.Linear(3, 3)), local="0.*")
+        train(model, rounds, dpsgd, checkpoints=tmp_path / "peers", resume="last")
+    train(network(0), 2, checkpoints=tmp_path)
+    with pytest.raises(rc.errors.RolecallError):
+        train(network(0).append(nn.Linear(3, 3)), 3, resume=tmp_path)
+    train(network(0), 3, resume="failed", checkpoints=tmp_path)
+    assert "0.weight" not in caplog.text and "only later rounds" not in caplog.text
+
+
 class Features(nn.Module):
     def __init__(self, start, is_buffer):
         super().__init__()
@@ -126,10 +175,10 @@ class Features(nn.Module):
         if is_buffer:
             self.register_buffer("projection", projection, persistent=False)
         else:
-            self.projection = projection
+            self.projection = [projection]
 
     def forward(self, x):
-        return self.head((x @ self.projection).cos() * self.mask)
+        return self.head((x @ torch.stack([*self.projection]).reshape(3, 8)).cos() * self.mask)
 
 
 class Distilling(Objective):

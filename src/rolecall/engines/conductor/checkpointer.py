@@ -29,15 +29,9 @@ from rolecall.engines.node.reports import FOREVER, Legend, SnapshotReference, Ty
 from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, is_after, pack_metrics
 from rolecall.engines.recovery.checkpoints import Checkpoints, continue_time
+from rolecall.engines.recovery.layers import note_layers, require_same_frozen
 from rolecall.engines.recovery.migration import RolePlaces
-from rolecall.engines.recovery.resuming import (
-    choose_best,
-    find_other_layer,
-    find_stopping_rule,
-    require_same_frozen,
-    require_same_legends,
-    score_rounds,
-)
+from rolecall.engines.recovery.resuming import choose_best, find_stopping_rule, require_same_legends, score_rounds
 from rolecall.observe.curve import Series
 from rolecall.runtime.hosting.waits import list_some
 
@@ -110,18 +104,16 @@ class Checkpointer:
         self._criterion: str | None = None if self._rule is None else self._rule.criterion
         if self._metric is not None:
             self._criterion = f"main {self._metric}"
-        self._is_ranked_anew = False
-        if checkpoints.has_outdated_scores(self._criterion):
-            self._rank_anew("earlier scores are of other test data")
+        self._is_ranked_anew = checkpoints.has_outdated_scores(self._criterion)
+        if self._is_ranked_anew:
+            other = "another model" if checkpoints.has_other_layers else "other test data"
+            logger.warning("resume: earlier scores are of %s, so only later rounds can be the best", other)
+            run.best = None
+            checkpoints.forget_best()
         if self._round and (rule := self._rule or find_stopping_rule(run.deployed)) is not None:
             run.outdated_round = self._round if checkpoints.has_outdated_scores(rule.criterion) else 0
         run.observers.append(self._observe)
         run.on_routine_ended = self._tell
-
-    def _rank_anew(self, reason: str) -> None:
-        logger.warning("resume: %s, so only later rounds can be the best", reason)
-        self._run.best, self._is_ranked_anew = None, True
-        self._checkpoints.forget_best()
 
     async def prepare(self) -> None:
         """Compare the roles, once they are set up, with the checkpoint that the run resumes from.
@@ -145,16 +137,16 @@ class Checkpointer:
     async def _compare_with(self, resumed: Checkpoint) -> None:
         checkpoints = self._checkpoints
         require_same_legends(resumed.legends, self._legends)
+        if not checkpoints.frozen and resumed.criterion == self._criterion:
+            return
         states, kept = self._read_states(resumed.roles)
         holder = self._find_holder(states, kept)
         if holder is None or holder in kept:
             return
-        if checkpoints.frozen is not None and holder in self._places.roles.get(holder.home, ()):
+        if checkpoints.frozen and holder in self._places.roles.get(holder.home, ()):
             wholes, _ = await self._call(Agent.whole_model, holder, nodes=[holder.home])
             if (whole := wholes.get(holder.home)) is not None:
                 await anyio.to_thread.run_sync(require_same_frozen, checkpoints.frozen, whole, holder)
-            if wholes and (name := find_other_layer(resumed.frozen, whole, states[holder])):
-                self._rank_anew(f"the model has gained or lost the frozen entry {name!r}")
         if resumed.criterion != self._criterion and not self._is_ranked_anew:
             await anyio.to_thread.run_sync(self._rescore, holder, None if self._is_asynchronous else states[holder])
 
@@ -579,18 +571,15 @@ class Checkpointer:
         self._run.saved_round = taken.checkpoint.round
 
     def _write_failed(self, taken: _Taken) -> None:
-        self._note_frozen(taken)
+        if self._checkpoints.frozen is None:  # else an edit of the model may be the cause, and be undone
+            self._note_frozen(taken)
         self._checkpoints.write_failed(self._add_metrics(taken.checkpoint, taken.metrics))
 
     def _note_frozen(self, taken: _Taken) -> None:
-        """Compute the checksums of the frozen weights, once in a run."""
-        if self._are_checksums_known or taken.model is None or taken.held is None:
-            return
-        from rolecall.learn.frozen import compute_frozen_checksums  # numpy is slow to import
-        from rolecall.learn.model import personal
-
-        self._checkpoints.frozen = compute_frozen_checksums(taken.model, personal(taken.held.params, taken.held.memory))
-        self._are_checksums_known = True
+        """Compute the checksums of the frozen and personal layers, once in a run."""
+        if not self._are_checksums_known and taken.holder and taken.held and taken.model is not None:
+            note_layers(self._checkpoints, taken.holder, taken.held, taken.model)
+            self._are_checksums_known = True
 
     def _add_metrics(self, checkpoint: Checkpoint, metrics: list[Metric]) -> Checkpoint:
         earlier = self._checkpoints.earlier_metrics

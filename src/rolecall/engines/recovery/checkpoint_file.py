@@ -49,6 +49,13 @@ _Rows = list[tuple[float, str, dict[str, MetricValue]]]
 START_FROM_WEIGHTS: Final = "To start from the weights only, load model.safetensors into your model, and omit resume"
 
 
+class UnsentLayers(msgspec.Struct, frozen=True):
+    """The entries of a role's model beside its parameters, with their checksums; None for those that it has trained."""
+
+    role: RoleId
+    checksums: dict[str, int | None]
+
+
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a run needs to resume.
 
@@ -62,6 +69,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         parameters: those of the application, see `describe_parameters`.
         packed_metrics: all metrics so far, see `pack_metrics`.
         frozen: the checksums of the model's entries that no state has; None in format 1.
+        unsent: the frozen and personal layers of the saved model; None before version 0.4.
         legends: how the data of one role of each name numbered their features and classes.
         criterion: what the scores are of, `main max NAME` or an `EarlyStopping.criterion`; None for the default.
         preprocessing: that of the run's `SiteTable`, as JSON.
@@ -87,6 +95,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     preprocessing: str | None = None
     held_out: dict[RoleId, str] = {}
     job: str | None = None
+    unsent: UnsentLayers | None = None
 
     def metrics(self) -> list[Metric]:
         """Return what was logged up to this checkpoint, by time."""

@@ -107,6 +107,9 @@ class Checkpoints:
         """Whether the latest checkpoint was not saved, so that `model.safetensors` is of an earlier round or run."""
         self.frozen = resumed.frozen if resumed is not None else None
         """The checksums of the model's frozen entries, once they are known."""
+        self.unsent = resumed.unsent if resumed is not None else None
+        self.has_other_layers = False
+        """Whether the model has gained or lost a frozen or personal layer since the checkpoint."""
         self._is_source_best = self._has_released = False
         self._replaces_later = self._is_own and self._is_later("last")
         """Whether the directory has rounds after the one that this run resumes from."""
@@ -163,7 +166,9 @@ class Checkpoints:
         return file if file is not None and file.exists() else None
 
     def has_outdated_scores(self, criterion: str | None) -> bool:
-        """Return whether earlier scores by a criterion, such as "min loss", are of other test data."""
+        """Return whether earlier scores by a criterion, such as "min loss", are of another model or other test data."""
+        if self.has_other_layers:
+            return True
         before = None if self.resumed is None else self.resumed.parameters.get(_TEST_DATA)
         sizes = before, self._parameters[_TEST_DATA]
         if before in (None, sizes[1]) or not uses_test_data(criterion):
@@ -313,9 +318,8 @@ class Checkpoints:
         if not self.roles <= roles.keys():
             before = self.last()
             roles = {**(before.roles if before is not None else {}), **roles}
-        return msgspec.structs.replace(
-            checkpoint, roles=roles, best=best, data=self._data, parameters=self._parameters, frozen=self.frozen
-        )
+        checkpoint = msgspec.structs.replace(checkpoint, frozen=self.frozen, unsent=self.unsent)
+        return msgspec.structs.replace(checkpoint, roles=roles, best=best, data=self._data, parameters=self._parameters)
 
     def _begin(self) -> Path | None:
         """Take over the best of the run that this one resumes; return where what another has left is now."""

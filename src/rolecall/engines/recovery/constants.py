@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 from rolecall.app.population import sample_roles
 from rolecall.app.spec import App
+
+_NOT_CONSTANT: Final = ("requires_grad", "is_meta")
 
 logger = logging.getLogger(__name__)
 
@@ -27,43 +29,47 @@ def hash_constants(app: App) -> dict[str, str]:
     if not given:
         return {}
     from rolecall.runtime.hosting.contents import is_module  # numpy is slow to import
-    from rolecall.runtime.hosting.weights import find_weights, hash_weights
+    from rolecall.runtime.hosting.weights import find_weights, hash_roughly
 
     found: dict[str, str | None] = {}
     frozen: dict[str, list[Any]] = {}
     for role, name, value in given.values():
         if name != "model":
-            found[f"the tensors in the {name.replace('_', ' ')} of {role}"] = hash_weights(list(find_weights(value)))
+            found[f"the tensors in the {name.replace('_', ' ')} of {role}"] = hash_roughly(find_weights(value))
         elif is_module(module := getattr(value, "_module", value)):
-            found |= {f"{key!r} in the model of {role}": hash_weights([each]) for key, each in _find_unsaved(module)}
+            found |= {f"{key!r} in the model of {role}": hash_roughly(each) for key, each in _find_unsaved(module)}
             frozen[role] = [each for each in module.parameters() if not each.requires_grad]
         else:
             frozen[role] = []
     if len(frozen) > 1:  # only the frozen weights of the first model, and those equal to them, are restored
-        hashes = {role: hash_weights(weights) for role, weights in frozen.items()}
+        hashes = {role: hash_roughly(weights) for role, weights in frozen.items()}
         first = next(iter(hashes.values()))
         found |= {f"the frozen weights of {role}": own for role, own in hashes.items() if own != first}
     return {key: digest for key, digest in found.items() if digest}
 
 
-def _find_unsaved(module: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the buffers and attributes that are neither in `state_dict()` nor computed from its entries."""
+def _find_unsaved(module: Any) -> Iterator[tuple[str, list[Any]]]:
+    """Yield the arrays of each buffer and attribute that is neither in `state_dict()` nor computed from its entries."""
     import torch
 
-    saved = {*module.state_dict()}
+    from rolecall.runtime.hosting.weights import find_weights
+
+    saved, builtin = module.state_dict(keep_vars=True), vars(torch.nn.Module())
+    known = {id(each) for each in saved.values()}
     for prefix, layer in module.named_modules():
         for name, value in (*layer.named_buffers(recurse=False), *vars(layer).items()):
             key = f"{prefix}.{name}".lstrip(".")
-            is_derived = not saved.isdisjoint((key, f"{key}_orig", f"{key}_v"))  # as by pruning and `weight_norm`
-            if isinstance(value, torch.Tensor) and not (is_derived or value.requires_grad or value.is_meta):
-                yield key, value
+            is_derived = not saved.keys().isdisjoint((key, f"{key}_orig", f"{key}_v"))  # by pruning or `weight_norm`
+            if name not in builtin and not is_derived:
+                arrays = (each for each in find_weights(value) if id(each) not in known)
+                yield key, [each for each in arrays if not any(getattr(each, flag, False) for flag in _NOT_CONSTANT)]
 
 
 def warn_of_other_constants(before: Mapping[str, str], now: Mapping[str, str]) -> None:
     """Name what has another hash than in the checkpoint."""
     if changed := [name for name, digest in now.items() if before.get(name, digest) != digest]:
         logger.warning(
-            "resume: %s%s had other values, which a checkpoint cannot restore. If they are random, call "
-            "torch.manual_seed before making them, and start again.",
+            "resume: %s%s had other values, which a checkpoint cannot restore. If they are random constants, the "
+            "model no longer fits them: call torch.manual_seed before making them.",
             changed[0], f" (and {len(changed) - 1} more)" if len(changed) > 1 else "",
         )  # fmt: skip

@@ -158,7 +158,7 @@ class Criterion:
         outputs, targets = classes.fitted(outputs, targets)
         is_class = (targets >= 0) & (targets < outputs.shape[1])  # the function may ignore a label such as 255
         hits = (outputs.argmax(1) == targets)[is_class & (targets != classes.ignored_label)]
-        if hits.numel() < targets.numel() and len(torch.unique(targets[~is_class])) > 2:  # more than one would ignore
+        if hits.numel() < targets.numel() and len(torch.unique(targets[~is_class])) > 2:  # beyond, say, 255 and -100
             problem = f"the accuracy leaves out several integer targets that are none of the {outputs.shape[1]} classes"
             warn_once(f"TorchModel: {problem}. If the targets are numbers, give them as floats.")
         return hits

@@ -801,7 +801,8 @@ class TorchModel:
 
         size = loader_batch_size(data) or TEST_BATCH
         context = TrainingContext.of(data, size, self._device_here, round=0, epochs=1, lr=0.0, seed=0)
-        batches, stream = in_order(len(data), size), self._batching.stream(data, seed=0, training=False)
+        batches = in_order(len(data), size, self._module)
+        stream = self._batching.stream(data, seed=0, training=False)
         with self._borrowed(params, data, may_write=True) as module, stream.drawing():
             self._entries.update_pruned(module)
             loader = make_loader(data, module, lambda epoch: batches, batch_size=size, seed=0)

@@ -403,10 +403,7 @@ def _test_batches(
 
     usual = TEXT_TEST_BATCH if needs_small_batches(module) else TEST_BATCH
     size = min(TEST_BATCH, loader_batch_size(data) or usual)  # a user's may be all that memory has room for
-    batches = in_order(len(data), size)
-    if 2 < size < len(data) and len(batches[-1]) == 1 and _uses_batch_statistics(module):  # one sample has none
-        batches[-2:] = np.split(np.concatenate(batches[-2:]), [size - 1])
-    first, *rest = batches
+    first, *rest = in_order(len(data), size, module)
     threads = min(TEST_THREADS, usable_cores(), len(rest) // 2)
     may_spread = threads > 1 and not stream.may_draw and asyncio._get_running_loop() is None
     before = memories(module) if may_spread and all(value.is_cpu for value in module.parameters()) else None
@@ -428,7 +425,7 @@ def outputs(module: nn.Module, data: Dataset, *, stream: DrawStream, technique: 
     module.eval()
     reader = BatchReader(data, module)
     parts: list[torch.Tensor] = []
-    for batch in in_order(len(data), TEST_BATCH):
+    for batch in in_order(len(data), TEST_BATCH, module):
         stop_if_cancelled()
         with stream.drawing():
             parts.append(scores(technique.run(module, reader.read(batch)[0])).cpu())
@@ -458,13 +455,13 @@ class _Mean:
         return self._sum / self.count if self.count else float("nan")
 
 
-def _uses_batch_statistics(module: nn.Module) -> bool:
-    return any(isinstance(part, BatchNorm) and part.running_mean is None for part in module.modules())
-
-
-def in_order(samples: int, batch_size: int) -> list[Indices]:
-    """Return all samples in batches, as they are tested."""
-    return [np.arange(at, min(at + batch_size, samples)) for at in range(0, samples, batch_size)]
+def in_order(samples: int, batch_size: int, module: nn.Module) -> list[Indices]:
+    """Return all samples in batches, as they are tested: BatchNorm without running statistics needs two in each."""
+    batches = [np.arange(at, min(at + batch_size, samples)) for at in range(0, samples, batch_size)]
+    is_last_alone = samples > batch_size and samples % batch_size == 1
+    if is_last_alone and any(isinstance(part, BatchNorm) and part.running_mean is None for part in module.modules()):
+        batches[-2:] = [np.concatenate(batches[-2:])]
+    return batches
 
 
 def _gradient_of(parameter: nn.Parameter | None, like: torch.Tensor) -> torch.Tensor:

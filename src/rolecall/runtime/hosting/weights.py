@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import sys
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -64,6 +64,12 @@ def hash_weights(arrays: Sequence[Any], samples: Collection[bytes] = ()) -> str 
         # By content and not by identity or flags, which a checkpoint or a message does not keep.
         sample = _hash_array(each, is_sampled=True) if samples and _count_bytes(each) >= _LARGE_BYTES else b""
         hashes.append(sample if sample in samples else _hash_array(each, is_sampled=False))
+    return hashlib.blake2b(b"".join(hashes), digest_size=16).hexdigest() if any(hashes) else None
+
+
+def hash_roughly(arrays: Iterable[Any]) -> str | None:
+    """Return a hash of some arrays, or None without any. Of the large ones, only a sample is read."""
+    hashes = [_hash_array(each, is_sampled=_count_bytes(each) >= _LARGE_BYTES) for each in arrays]
     return hashlib.blake2b(b"".join(hashes), digest_size=16).hexdigest() if any(hashes) else None
 
 
