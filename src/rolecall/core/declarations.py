@@ -15,6 +15,7 @@ from rolecall.core.channels import Channel, Inbox
 from rolecall.core.elements import Element, ElementDeclaration, declared_elements
 from rolecall.core.errors import DeclarationError, is_parked, nearest
 from rolecall.core.notices import warn_once
+from rolecall.core.randomness import is_packaged
 from rolecall.core.relationships import Relationship, RelationshipDeclaration, declared_relationships, named_marks
 from rolecall.core.role import Extension, Role, State, declared_state
 from rolecall.core.topics import Handles, Topic, check_conditions
@@ -151,6 +152,11 @@ def combined(base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]
         raise DeclarationError(type_name(base), f"it cannot be combined into {name}: {error}") from error
     _warn_of_replaced_state(made, (base, *extensions))
     return _first_combined.setdefault((base, *extensions), made)
+
+
+def is_packaged_class(role_class: type[Role]) -> bool:
+    """Return whether neither a role class nor any of its extensions is the user's."""
+    return all(is_packaged(base) for base in role_class.__mro__ if issubclass(base, Role))
 
 
 def name_without_extensions(cls: type) -> str:

@@ -65,17 +65,19 @@ def require_still_trained(model: Any, saved: Tensors, role: str, role_class: typ
 
 @dataclass(eq=False)
 class FrozenRestorer:
-    """Initializes a model with saved `values`, where its entries have the checksums in `replaced`.
+    """Initializes a model with saved `values`, for each group in `replaced` whose checksums its entries have.
 
     A client whose frozen weights are deliberately its own keeps them. `first` is the element's own initializer.
     """
 
     values: Tensors
-    replaced: dict[str, int]
+    replaced: list[dict[str, int]]
     first: Callable[[Any], Any] | None = None
 
     def __call__(self, model: Any) -> Any:
         model = model if self.first is None else self.first(model)
-        if (whole := read_whole(model)) and compute_checksums(whole, self.replaced) == self.replaced:
-            model.load(whole.replace(self.values))
+        if whole := read_whole(model):
+            groups = (group for group in self.replaced if compute_checksums(whole, group) == group)
+            if names := {name: name for group in groups for name in group}:
+                model.load(whole.replace(self.values.select(names)))
         return model

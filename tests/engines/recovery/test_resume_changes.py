@@ -11,6 +11,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg, fedrep, local_only
+from rolecall.architectures.base import Coordinator
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint, write_checkpoint
 from rolecall.errors import ConfigError, DataError
 from rolecall.learn import ArrayDataset, EarlyStopping, Objective, SklearnModel, TorchModel, read_tables
@@ -128,7 +129,7 @@ def test_personal_layers_are_not_restored_from_the_model_of_another_run(tmp_path
     assert run(0, 3, resume=tmp_path, checkpoints=tmp_path / "same").models == run(0, 3).models
     assert "resume:" not in caplog.text
     run(1, 3, resume=tmp_path, checkpoints=tmp_path / "changed")
-    assert "begin with other values of '2.weight'" in caplog.text
+    assert "begins with other values of '2.weight'" in caplog.text
 
 
 def test_a_renamed_frozen_layer_is_refused_unless_it_has_its_values(tmp_path, caplog):
@@ -165,6 +166,47 @@ def test_unchanged_frozen_layers_are_not_reported(tmp_path, caplog):
         train(network(0).append(nn.Linear(3, 3)), 3, resume=tmp_path)
     train(network(0), 3, resume="failed", checkpoints=tmp_path)
     assert "0.weight" not in caplog.text and "only later rounds" not in caplog.text
+
+
+def test_a_site_with_its_own_head_gets_the_saved_backbone(tmp_path):
+    def run(start, rounds, **options):
+        body = network(start)
+        common, own = (TorchModel(nn.Sequential(body, nn.Linear(3, 3)), local="1.*") for _ in range(2))
+        app = rc.replace(fedavg.app(common, [DATA, DATA], rounds=rounds, seed=1), "client2/trainer", model=own)
+        return rc.run_sync(app, **options)
+
+    run(0, 2, checkpoints=tmp_path)
+    assert run(1, 4, resume=tmp_path).final == run(0, 4).final
+
+
+def test_a_role_may_add_a_frozen_layer_to_its_model(tmp_path, caplog):
+    class Extending(Coordinator):
+        async def setup(self):
+            await super().setup()
+            self.model = TorchModel(layers(0).append(nn.Linear(3, 3).requires_grad_(False)))
+
+    app = fedavg.app(layers(0), [DATA, DATA], test=DATA, rounds=2, seed=1, coordinator=Extending)
+    first, again = (rc.run_sync(app, checkpoints=tmp_path, resume="last") for _ in range(2))
+    assert again.best == first.best and "has lost" not in caplog.text
+
+
+@pytest.mark.parametrize("start", [0, 1])
+def test_peers_with_their_own_frozen_weights_resume_after_the_first_has_failed(start, tmp_path, caplog):
+    class Failing(Objective):
+        round: int
+
+        def on_start(self, net, context):
+            if (context.client, context.round) == ("node1", self.round):
+                raise ValueError("a bug")
+
+    def run(start, rounds, fails_in):
+        app = dpsgd.app(network(start), [DATA] * 3, test=DATA, rounds=rounds, seed=1, objective=Failing(fails_in))
+        app = rc.replace(app, "node2/worker", model=TorchModel(network(start + 7)))
+        return rc.run_sync(app, engine="sim", checkpoint_every=1, checkpoints=tmp_path, resume="last")
+
+    run(0, 3, fails_in=2)
+    assert run(start, 4, fails_in=0).resumed_round == 3
+    assert ("the frozen weights of node1/worker had other values" in caplog.text) == bool(start)
 
 
 class Features(nn.Module):

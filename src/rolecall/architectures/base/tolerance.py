@@ -22,6 +22,7 @@ from rolecall.architectures.base.host import (
 )
 from rolecall.architectures.base.transforming import has_transforms, mark_applied, require_transformed, transform_result
 from rolecall.core.channels import Unbound
+from rolecall.core.declarations import is_packaged_class
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.endpoints import GroupCall
 from rolecall.core.error_summary import summarize_for_others
@@ -374,7 +375,7 @@ def has_own_hook(role_class: type[rc.Role], *names: str) -> bool:
 
 def is_packaged_role(role: rc.Role) -> bool:
     """Return whether neither the class of a role nor any of its extensions is the user's."""
-    return all(is_packaged(base) for base in type(role).__mro__ if issubclass(base, rc.Role))
+    return is_packaged_class(type(role))
 
 
 def _split_by_own_shapes(

@@ -95,7 +95,8 @@ class Checkpointer:
         self._tested = (self._round, self._round)
         """The last two rounds whose model was tested."""
         self._legends: dict[RoleId, Legend] = {}
-        self._are_checksums_known = self._is_changed = False
+        self._noted_holder: RoleId | None = None
+        self._is_changed = False
         self._is_job = run.job is not None or IN_CONDUCTOR_POD.get()
         """Whether a cluster may end the hosts together with this process, and then resume the run."""
         self._most_failures = 0
@@ -571,15 +572,16 @@ class Checkpointer:
         self._run.saved_round = taken.checkpoint.round
 
     def _write_failed(self, taken: _Taken) -> None:
-        if self._checkpoints.frozen is None:  # else an edit of the model may be the cause, and be undone
+        known = self._checkpoints.unsent
+        if known is None or known.role != taken.holder:  # else an edit of the model may be the cause, and be undone
             self._note_frozen(taken)
         self._checkpoints.write_failed(self._add_metrics(taken.checkpoint, taken.metrics))
 
     def _note_frozen(self, taken: _Taken) -> None:
-        """Compute the checksums of the frozen and personal layers, once in a run."""
-        if not self._are_checksums_known and taken.holder and taken.held and taken.model is not None:
+        """Compute the checksums of the frozen and personal layers, unless they are known of that role's model."""
+        if taken.holder and taken.holder != self._noted_holder and taken.held and taken.model is not None:
             note_layers(self._checkpoints, taken.holder, taken.held, taken.model)
-            self._are_checksums_known = True
+            self._noted_holder = taken.holder
 
     def _add_metrics(self, checkpoint: Checkpoint, metrics: list[Metric]) -> Checkpoint:
         earlier = self._checkpoints.earlier_metrics

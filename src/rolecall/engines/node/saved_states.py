@@ -11,7 +11,7 @@ from typing import Any, get_args
 import msgspec
 
 from rolecall.core.annotations import members_of
-from rolecall.core.declarations import declarations, name_without_extensions
+from rolecall.core.declarations import declarations, is_packaged_class, name_without_extensions
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import is_packaged
@@ -48,16 +48,12 @@ def require_same_states(roles: Iterable[tuple[RoleId, type[Role], TypedValue]], 
     checked, dropped = set[type[Role]](), dict[tuple[str, str], RoleId]()
     for role, role_class, saved in roles:
         # The user's classes may be nested in the state of only some roles; rolecall's own migrate their fields.
-        if role_class not in checked or not all(map(is_packaged, _list_role_bases(role_class))):
+        if role_class not in checked or not is_packaged_class(role_class):
             checked.add(role_class)
             for loss in _find_dropped(saved, role, role_class, cause):
                 dropped.setdefault(loss, role)
     for (owner, lost), role in dropped.items():
         logger.warning("resume: %s of %s no longer has %s, which is dropped", owner, role, lost)
-
-
-def _list_role_bases(role_class: type[Role]) -> list[type]:
-    return [base for base in role_class.__mro__ if issubclass(base, Role)]
 
 
 def _find_dropped(

@@ -405,7 +405,8 @@ def checkpoints_for(
     _require_same_models(resumed, deployed)
     _warn_of_other_data(resumed.data, data)
     _warn_of_other_parameters(resumed.parameters, parameters)
-    warn_of_other_constants(resumed.parameters, constants)
+    if resumed.unsent is not None:
+        warn_of_other_constants(resumed.parameters, hash_constants(deployed.app, resumed.unsent.role))
     if isinstance(rounds := deployed.app.parameters.get("rounds"), int) and rounds < resumed.round:
         text = "resume: rounds is %d, but the checkpoint is of round %d already. It is the total, so raise it to go on"
         logger.warning(text, rounds, resumed.round)

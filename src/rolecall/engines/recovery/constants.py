@@ -17,34 +17,36 @@ _NOT_CONSTANT: Final = ("requires_grad", "is_meta")
 logger = logging.getLogger(__name__)
 
 
-def hash_constants(app: App) -> dict[str, str]:
-    """Return the hashes by what they are of, given an expanded application; blocks."""
+def hash_constants(app: App, restored: str | None = None) -> dict[str, str]:
+    """Return the hashes by what they are of, given an expanded application; blocks.
+
+    Frozen weights are left out if they equal those of the role `restored`, or if all roles have the same model.
+    """
     given: dict[int, tuple[str, str, Any]] = {}
-    roles = {f"{node}/{name}": role for node, own in sample_roles(app).items() for name, role in own.items()}
-    for role in sorted(roles, key=lambda role: role != app.model):
-        for name, spec in roles[role].elements.items():
+    models: dict[str, int] = {}
+    for node, roles in sample_roles(app).items():
+        for role, name, spec in ((f"{node}/{r}", *item) for r, own in roles.items() for item in own.elements.items()):
             value = spec.options.get("make", spec.options.get("objectives", spec.value))
             if name == "model" or name.endswith("objective"):
                 given.setdefault(id(value), (role, name, value))
+            if name == "model":
+                models[role] = id(value)
     if not given:
         return {}
     from rolecall.runtime.hosting.contents import is_module  # numpy is slow to import
     from rolecall.runtime.hosting.weights import find_weights, hash_roughly
 
     found: dict[str, str | None] = {}
-    frozen: dict[str, list[Any]] = {}
-    for role, name, value in given.values():
+    frozen: dict[int, str | None] = {}
+    is_varied = len(set(models.values())) > 1
+    for key, (role, name, value) in given.items():
         if name != "model":
             found[f"the tensors in the {name.replace('_', ' ')} of {role}"] = hash_roughly(find_weights(value))
         elif is_module(module := getattr(value, "_module", value)):
-            found |= {f"{key!r} in the model of {role}": hash_roughly(each) for key, each in _find_unsaved(module)}
-            frozen[role] = [each for each in module.parameters() if not each.requires_grad]
-        else:
-            frozen[role] = []
-    if len(frozen) > 1:  # only the frozen weights of the first model, and those equal to them, are restored
-        hashes = {role: hash_roughly(weights) for role, weights in frozen.items()}
-        first = next(iter(hashes.values()))
-        found |= {f"the frozen weights of {role}": own for role, own in hashes.items() if own != first}
+            found |= {f"{path!r} in the model of {role}": hash_roughly(each) for path, each in _find_unsaved(module)}
+            frozen[key] = hash_roughly(each for each in module.parameters() if is_varied and not each.requires_grad)
+    known = frozen.get(models.get(restored or "", 0))
+    found |= {f"the frozen weights of {given[key][0]}": own for key, own in frozen.items() if own != known}
     return {key: digest for key, digest in found.items() if digest}
 
 
@@ -70,6 +72,6 @@ def warn_of_other_constants(before: Mapping[str, str], now: Mapping[str, str]) -
     if changed := [name for name, digest in now.items() if before.get(name, digest) != digest]:
         logger.warning(
             "resume: %s%s had other values, which a checkpoint cannot restore. If they are random constants, the "
-            "model no longer fits them: call torch.manual_seed before making them.",
+            "model no longer fits them: call torch.manual_seed before making them. Cached values do no harm.",
             changed[0], f" (and {len(changed) - 1} more)" if len(changed) > 1 else "",
         )  # fmt: skip

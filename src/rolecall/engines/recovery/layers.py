@@ -16,6 +16,7 @@ from rolecall.app import importing
 from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import ElementSpec
+from rolecall.core.declarations import is_packaged_class
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import is_packaged, seed_for
@@ -67,17 +68,21 @@ def restore_layers(deployed: Deployment, checkpoints: Checkpoints) -> Deployment
         return deployed
     values = _read_changed(checkpoints, resumed, model, whole)
     if params is not None and resumed.unsent is not None and params.spec == model.parameters().spec:
-        if hasattr(model, "whole") and host.id.home == resumed.unsent.role.home:
+        # The user's role may have replaced the model that its element makes.
+        if hasattr(model, "whole") and host.id.home == resumed.unsent.role.home and is_packaged_class(host.role_class):
             checkpoints.has_other_layers = _compare_layers(deployed, resumed, resumed.unsent, whole, params)
         if getattr(host.role_class, "_keeps_initial_model", False) and params != model.parameters():
             values |= _add_tied(params, model)
     if not values:
         return deployed
     if source.initialize is not None and not is_packaged(source.initialize):
-        logger.warning("resume: the weights %s have changed, and initialize= decides them", _list_some(list(values)))
+        text = "resume: the weights %s have changed, and are not restored for a model with initialize=. Seed them."
+        logger.warning(text, _list_some(list(values)))
         return deployed
     logger.warning("resume: the weights %s have changed, and the saved ones are restored", _list_some(list(values)))
-    restorer = FrozenRestorer(values, compute_checksums(whole, values), source.initialize)
+    frozen = values.keys() & (checkpoints.frozen or {}).keys()  # a site may share these, and have its own head
+    groups = [compute_checksums(whole, names) for names in (frozen, values.keys() - frozen) if names]
+    restorer = FrozenRestorer(values, groups, source.initialize)
     replaced = source.initialize and importing.reference(source.initialize)
 
     def add_restorer(name: str, spec: ElementSpec) -> ElementSpec:
@@ -132,7 +137,7 @@ def _read_changed(checkpoints: Checkpoints, resumed: Checkpoint, model: Any, who
         and (saved[name].dtype, saved[name].shape) == (whole[name].dtype, whole[name].shape)
     ]
     if lost := [name for name in names if name not in found and name not in (checkpoints.frozen or ())]:
-        text = "resume: clients that have not trained yet begin with other values of %s than before. %s."
+        text = "resume: any client that has not trained yet begins with other values of %s than before. %s."
         logger.warning(text, _list_some(lost), "Keep that run's model.safetensors beside the checkpoint")
     return saved.select({name: name for name in found})
 
