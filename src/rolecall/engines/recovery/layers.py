@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from functools import cache
 from typing import Any
 
 from msgspec import structs
@@ -66,12 +67,13 @@ def restore_layers(deployed: Deployment, checkpoints: Checkpoints) -> Deployment
     model = built(source, seed_for(deployed.app.seed or 0, "element", "model"), resumed.preprocessing)
     if (whole := read_whole(model)) is None:
         return deployed
-    values = _read_changed(checkpoints, resumed, model, whole)
-    if params is not None and resumed.unsent is not None and params.spec == model.parameters().spec:
+    sent = model.parameters()
+    values = _read_changed(checkpoints, resumed, model, whole, sent)
+    if params is not None and resumed.unsent is not None and params.spec == sent.spec:
         # The user's role may have replaced the model that its element makes.
         if hasattr(model, "whole") and host.id.home == resumed.unsent.role.home and is_packaged_class(host.role_class):
             checkpoints.has_other_layers = _compare_layers(deployed, resumed, resumed.unsent, whole, params)
-        if getattr(host.role_class, "_keeps_initial_model", False) and params != model.parameters():
+        if getattr(host.role_class, "_keeps_initial_model", False) and params != sent:
             values |= _add_tied(params, model)
     if not values:
         return deployed
@@ -114,21 +116,22 @@ def _find_model_host(
     return min(hosts, key=lambda each: (each.id != holder, each.id.home != node), default=None)
 
 
-def _read_changed(checkpoints: Checkpoints, resumed: Checkpoint, model: Any, whole: Tensors) -> Tensors:
+def _read_changed(checkpoints: Checkpoints, resumed: Checkpoint, model: Any, whole: Tensors, sent: Tensors) -> Tensors:
     """Return the saved values of the frozen and initial personal entries that now have others, if the file has them."""
     from rolecall.learn.frozen import compute_checksums, compute_frozen_checksums, find_differences
 
-    params, file = model.parameters(), checkpoints.resumed_model_file
-    frozen = compute_frozen_checksums(whole, params)
+    file = checkpoints.resumed_model_file
+    load = cache(lambda: Tensors({}) if file is None else Tensors.load(file))
+    frozen = compute_frozen_checksums(whole, sent)
     unsent = {} if resumed.unsent is None else resumed.unsent.checksums
     personal = _add_tied(whole.select({name: name for name in getattr(model, "_personal_names", ())}), model)
     initial = {name: crc for name in personal if (crc := unsent.get(name)) is not None}
     now = frozen | compute_checksums(whole, initial)
     if resumed.frozen is None and frozen and file is not None:  # format 1
-        checkpoints.frozen = compute_checksums(Tensors.load(file), frozen)
+        checkpoints.frozen = compute_checksums(load(), frozen)
     expected = (checkpoints.frozen or {}) | initial
     names = find_differences(expected, now)
-    saved = Tensors.load(file) if names and file is not None else Tensors({})
+    saved = load() if names else Tensors({})
     stored = compute_checksums(saved, names)
     found = [
         name
