@@ -5,8 +5,8 @@ from __future__ import annotations
 import difflib
 import signal
 import traceback
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 if TYPE_CHECKING:
     from rolecall import History
@@ -21,12 +21,20 @@ __all__ = (
     "WrongType",
 )  # fmt: skip
 
+NAMED: Final = 5
+"""How many names a message lists."""
+
 
 def nearest(name: str, candidates: Iterable[str]) -> str:
     """Return a sentence naming the candidate closest to `name`, or nothing when none is close."""
     others = [candidate for candidate in candidates if candidate != name]
     close = difflib.get_close_matches(str(name), others, n=1, cutoff=0.6)
     return f" Did you mean {str(close[0])!r}?" if close else ""
+
+
+def list_some(names: Sequence[str], limit: int = NAMED) -> str:
+    """Return the first names for a message, and how many others there are."""
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
 def pass_interrupt(error: BaseException) -> None:

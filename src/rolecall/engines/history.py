@@ -16,7 +16,7 @@ from rolecall.app.resolution import Deployment
 from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import App, ElementSpec
 from rolecall.core.data_layout import NEEDS_FITTED
-from rolecall.core.errors import CallerError, nearest
+from rolecall.core.errors import CallerError, list_some, nearest
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, Record, RoleFailure
 from rolecall.core.scores import SCORED_METRICS, average_metric, group_of, rank_group, suggest_metric
@@ -141,7 +141,8 @@ class History(msgspec.Struct, kw_only=True):
         listed = f"The numeric metrics are {', '.join(sorted(numbers)) or 'none'}."
         found = self._logged(role, name, over)
         if role is not None and not found and (others := sorted({m.role for m in self._logged("*/*", name, over)})):
-            raise CallerError(f"history.curve: {role!r} is not among the roles that logged {name!r}: {_some(others)}.")
+            problem = f"{role!r} is not among the roles that logged {name!r}: {list_some(others)}"
+            raise CallerError(f"history.curve: {problem}.")
         both = [m.values for m in found]
         for key in (name, over):
             if not any(key in m.values for m in self.metrics):
@@ -226,10 +227,6 @@ class History(msgspec.Struct, kw_only=True):
 
     def __repr__(self) -> str:
         return f"History({self.app.name!r}, {self.status}, {len(self.metrics)} metrics, digest {self.digest or 'none'})"
-
-
-def _some(names: Sequence[str]) -> str:
-    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 
 def history_of(

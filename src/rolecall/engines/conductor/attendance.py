@@ -8,7 +8,7 @@ from typing import Final
 
 from rolecall.app.structure import calls, first_nodes
 from rolecall.core.declarations import declarations
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, list_some
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.models import round_of
@@ -16,7 +16,6 @@ from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.pinning import is_pinned
 from rolecall.runtime.hosting.role_host import ResolvedRole
-from rolecall.runtime.hosting.waits import list_some
 
 WAIT_S: Final = 30.0
 

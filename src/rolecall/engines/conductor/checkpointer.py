@@ -12,7 +12,7 @@ import anyio.to_thread
 import msgspec
 
 from rolecall.app.main_metric import read_main_metric
-from rolecall.core.errors import NodeLost, RolecallError
+from rolecall.core.errors import NodeLost, RolecallError, list_some
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, Metric, Record
 from rolecall.core.scores import STOPPING_SCORE, list_candidates, score_of
@@ -33,7 +33,6 @@ from rolecall.engines.recovery.layers import note_layers, require_same_frozen
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.engines.recovery.resuming import choose_best, find_stopping_rule, require_same_legends, score_rounds
 from rolecall.observe.curve import Series
-from rolecall.runtime.hosting.waits import list_some
 
 PERIOD_S: Final = 60.0
 """How often there is a checkpoint, about, where nobody has said after how many rounds."""

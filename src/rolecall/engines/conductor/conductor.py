@@ -12,7 +12,7 @@ import anyio
 
 from rolecall.app.population import samples_of
 from rolecall.app.structure import calls
-from rolecall.core.errors import RolecallError
+from rolecall.core.errors import NAMED, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
 from rolecall.core.trace import TraceBatch
@@ -42,7 +42,6 @@ from rolecall.engines.node.reports import (
 from rolecall.engines.node.transfers import move_on_when_stalled
 from rolecall.engines.recovery.ledger import Ledger
 from rolecall.engines.recovery.migration import RolePlaces
-from rolecall.runtime.hosting.waits import NAMED
 from rolecall.runtime.messaging.failures import from_wire
 
 Phase: TypeAlias = Callable[[], Coroutine[Any, Any, None]]

@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from rolecall.core.data_layout import NEEDS_FITTED, DataLayout
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, list_some
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.dropouts import Dropouts
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState, not_deployed
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.targets import has_protection
-from rolecall.runtime.hosting.waits import list_some
 
 if TYPE_CHECKING:
     from rolecall.learn.data.preprocessing import Preprocessing

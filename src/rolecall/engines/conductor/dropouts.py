@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
+from rolecall.core.errors import list_some
 from rolecall.core.records import DEPLOYMENT
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState, not_deployed
-from rolecall.runtime.hosting.waits import list_some
 
 
 class Dropouts:

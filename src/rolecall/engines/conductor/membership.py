@@ -8,14 +8,13 @@ from typing import Any, Final, TypeVar
 import anyio
 
 from rolecall.core.channels import Unbound
-from rolecall.core.errors import ApplicationFailed, NodeLost
+from rolecall.core.errors import NAMED, ApplicationFailed, NodeLost, list_some
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
 from rolecall.engines.conductor.attendance import StartRule
 from rolecall.engines.conductor.connections import Connections, EveryNode
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
-from rolecall.runtime.hosting.waits import NAMED, list_some
 from rolecall.runtime.messaging.directory import NATIVE
 
 T = TypeVar("T")

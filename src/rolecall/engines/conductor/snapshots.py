@@ -11,7 +11,7 @@ import anyio
 
 from rolecall.app.structure import Relationships, calls
 from rolecall.core.declarations import declarations
-from rolecall.core.errors import RoleLost
+from rolecall.core.errors import RoleLost, list_some
 from rolecall.core.ids import RoleId, matches
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.final_states import collect_best
@@ -23,7 +23,6 @@ from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.node.restarting import RoutineTimes
 from rolecall.engines.recovery.migration import RolePlaces
-from rolecall.runtime.hosting.waits import list_some
 
 WAIT_S: Final = 2.0
 """The least time that a start call waits for the snapshots of other nodes, in a run with a deadline."""

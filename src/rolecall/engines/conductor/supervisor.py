@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import anyio
 
-from rolecall.core.errors import QuorumMissed, RolecallError, RoleLost, summary_of
+from rolecall.core.errors import NAMED, QuorumMissed, RolecallError, RoleLost, summary_of
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.deploying import Deployer
 from rolecall.engines.conductor.membership import Membership
@@ -24,7 +24,6 @@ from rolecall.engines.node.reports import HostedRole
 from rolecall.engines.node.transfers import move_on_when_stalled
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.runtime.hosting.pinning import is_pinned
-from rolecall.runtime.hosting.waits import NAMED
 
 if TYPE_CHECKING:
     from anyio.abc import TaskGroup

@@ -18,7 +18,7 @@ from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App
 from rolecall.app.structure import calls, device_of, first_nodes, network_of
 from rolecall.core.channels import service
-from rolecall.core.errors import NodeLost, RolecallError
+from rolecall.core.errors import NodeLost, RolecallError, list_some
 from rolecall.core.ids import RoleId
 from rolecall.core.records import SIMULATION, Metric, Observer, Record
 from rolecall.engines.conductor.conductor import Conductor
@@ -34,7 +34,6 @@ from rolecall.runtime.hosting.context import NodeOptions
 from rolecall.runtime.hosting.idle_nodes import IdleNodes
 from rolecall.runtime.hosting.node import Node
 from rolecall.runtime.hosting.role_host import RoleInstance
-from rolecall.runtime.hosting.waits import list_some
 from rolecall.runtime.messaging.directory import NATIVE, DormantNodes
 from rolecall.runtime.messaging.failures import of_a_task
 from rolecall.sim import idle

@@ -7,7 +7,7 @@ of a client that has not trained yet. They are restored from the model file besi
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any
 
@@ -18,7 +18,7 @@ from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import ElementSpec
 from rolecall.core.declarations import is_packaged_class
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, list_some
 from rolecall.core.ids import RoleId
 from rolecall.core.randomness import is_packaged, seed_for
 from rolecall.core.tensors import Tensors
@@ -48,7 +48,7 @@ def require_same_frozen(saved: Mapping[str, int], whole: Tensors, role: RoleId) 
     from rolecall.learn.frozen import compute_checksums, find_differences
 
     if names := find_differences(saved, compute_checksums(whole, saved)):
-        problem = f"{role}: the checkpoint was trained with other frozen weights: {_list_some(names)}"
+        problem = f"{role}: the checkpoint was trained with other frozen weights: {_quote_some(names)}"
         hint = "Keep that run's model.safetensors beside the checkpoint, use its base model and seed, or start again"
         raise ConfigError("resume", problem, hint=hint)
 
@@ -79,9 +79,9 @@ def restore_layers(deployed: Deployment, checkpoints: Checkpoints) -> Deployment
         return deployed
     if source.initialize is not None and not is_packaged(source.initialize):
         text = "resume: the weights %s have changed, and are not restored for a model with initialize=. Seed them."
-        logger.warning(text, _list_some(list(values)))
+        logger.warning(text, _quote_some(values))
         return deployed
-    logger.warning("resume: the weights %s have changed, and the saved ones are restored", _list_some(list(values)))
+    logger.warning("resume: the weights %s have changed, and the saved ones are restored", _quote_some(values))
     frozen = values.keys() & (checkpoints.frozen or {}).keys()  # a site may share these, and have its own head
     groups = [compute_checksums(whole, names) for names in (frozen, values.keys() - frozen) if names]
     restorer = FrozenRestorer(values, groups, source.initialize)
@@ -141,7 +141,7 @@ def _read_changed(checkpoints: Checkpoints, resumed: Checkpoint, model: Any, who
     ]
     if lost := [name for name in names if name not in found and name not in (checkpoints.frozen or ())]:
         text = "resume: any client that has not trained yet begins with other values of %s than before. %s."
-        logger.warning(text, _list_some(lost), "Keep that run's model.safetensors beside the checkpoint")
+        logger.warning(text, _quote_some(lost), "Keep that run's model.safetensors beside the checkpoint")
     return saved.select({name: name for name in found})
 
 
@@ -159,7 +159,7 @@ def _compare_layers(
     before = {name: crc for name, crc in unsent.checksums.items() if name not in whole}
     if sorted(now.values()) == sorted(crc or 0 for crc in before.values()):  # none, or the same under other names
         return False
-    changes = [f"{word} {_list_some(list(names))}" for word, names in (("lost", before), ("gained", now)) if names]
+    changes = [f"{word} {_quote_some(names)}" for word, names in (("lost", before), ("gained", now)) if names]
     problem = f"the model of {unsent.role} has {' and '.join(changes)}"
     if before and now:
         raise ConfigError("resume", f"{problem}, with other values", hint=f"Keep the saved names. {NEW_RUN}")
@@ -169,5 +169,5 @@ def _compare_layers(
     return True
 
 
-def _list_some(names: list[str]) -> str:
-    return ", ".join(map(repr, names[:3])) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+def _quote_some(names: Iterable[str]) -> str:
+    return list_some([repr(name) for name in names], 3)

@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 from rolecall.core.context import CURRENT, Handling, context_of
+from rolecall.core.errors import list_some
 from rolecall.core.ids import RoleId
 from rolecall.wire.link.timers import daemon
 
@@ -24,7 +25,6 @@ UNUSUAL: Final = 5
 """A wait is reported once it is this many times as long as the longest earlier one, and again at each multiple."""
 SILENT_S: Final = 6.0
 """A node that has been silent for this long has missed a heartbeat."""
-NAMED: Final = 5
 
 WaitKind: TypeAlias = Literal["members", "call", "message"]
 """Some members of a group; a single call; or an item of an inbox or a subscription."""
@@ -198,8 +198,3 @@ def find_condition(node: Any, role: RoleId) -> Condition:
 def explain_condition(node: Any, role: RoleId) -> str:
     """Return whether a role that does not answer is hung or dead, in words."""
     return _EXPLAINED[find_condition(node, role)]
-
-
-def list_some(names: Sequence[str]) -> str:
-    """Return the first `NAMED` names for a message, and how many others there are."""
-    return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")

@@ -25,7 +25,7 @@ from rolecall.architectures.base.tolerance import Sent, answered, ask_optional, 
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
 from rolecall.architectures.base.transforming import keeps_state
 from rolecall.core.declarations import name_without_extensions
-from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.errors import CallerError, ConfigError, list_some
 from rolecall.core.privacy_account import NoisyRounds, PrivacyRelease
 from rolecall.core.randomness import is_packaged
 from rolecall.core.signatures import Signature
@@ -306,7 +306,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
 
     def _name_fixed_buffers(self, params: Tensors) -> None:
         if fixed := list_fixed_buffers(params.spec) + list_counters(params):
-            names = ", ".join(fixed[:3]) + (f" and {len(fixed) - 3} more" if len(fixed) > 3 else "")
+            names = list_some(fixed, 3)
             hint = "Ignore this for constants; otherwise see 'BatchNorm and other buffers' in the manual"
             self.logger.warning("with privacy=, these buffers are not updated by training: %s. %s", names, hint)
         for name in getattr(self.model, "_frozen_norms", ())[:1]:

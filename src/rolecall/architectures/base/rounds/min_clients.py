@@ -12,12 +12,11 @@ import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build, extend_role
 from rolecall.architectures.base.host import awaiting_return
 from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
-from rolecall.core.errors import ConfigError, TooFewClients
+from rolecall.core.errors import ConfigError, TooFewClients, list_some
 from rolecall.core.groups import Within
 from rolecall.core.options import Configurable
 from rolecall.core.tensors import Tensors
 from rolecall.learn.privacy import SecureSumFailed
-from rolecall.runtime.hosting.waits import list_some
 
 _WAIT_S = rc.option(0.0, "how long such a round first waits for clients to return or join", minimum=0)
 _PAUSES_S = (2.0, 4.0, 8.0, 16.0)

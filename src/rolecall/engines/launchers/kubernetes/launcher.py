@@ -17,7 +17,7 @@ import anyio.to_thread
 import msgspec
 
 from rolecall.app.containers import patterns_of
-from rolecall.core.errors import ApplicationFailed, ConfigError
+from rolecall.core.errors import ApplicationFailed, ConfigError, list_some
 from rolecall.engines.conductor.run_state import RunResult, RunState
 from rolecall.engines.handle import OnControl
 from rolecall.engines.launchers.docker.modules import WorkerFiles
@@ -33,7 +33,6 @@ from rolecall.engines.launchers.kubernetes.diagnosis import (
 from rolecall.engines.launchers.kubernetes.pod_spec import count_cpus
 from rolecall.engines.launchers.workers import Launcher, WorkerEngine, WorkerHost
 from rolecall.engines.node.process import WorkerConfig
-from rolecall.runtime.hosting.waits import list_some
 
 _DEFAULT_WORKERS: Final = 2
 _AT_ONCE: Final = 16
