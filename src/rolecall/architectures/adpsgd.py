@@ -38,6 +38,7 @@ from rolecall.core.options import Configurable, with_default
 from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
+from rolecall.learn.model import select_personal_layers
 from rolecall.learn.sharing import Sharing, SharingState
 
 __all__ = ("ADPSGDWorker", "ExchangeAggregator", "ExchangeState", "app")
@@ -48,7 +49,8 @@ Mode = Literal["both", "active", "passive"]
 class ExchangeState(msgspec.Struct):
     """A node's model, and how many exchanges with neighbours it has started and completed.
 
-    `added` counts the worker's rounds, and `merged` the exchanges of both sides.
+    `added` counts the worker's rounds, and `merged` the exchanges of both sides. `memory` has the worker's personal
+    layers, which are saved with the model and never exchanged.
     """
 
     params: Tensors | None = None
@@ -58,6 +60,7 @@ class ExchangeState(msgspec.Struct):
     merged: int = 0
     sharing_state: SharingState | None = None
     sharing_name: str = ""
+    memory: Tensors | None = None
 
 
 class ExchangeAggregator(SharingRole, PeerCaller):
@@ -116,6 +119,10 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     @rc.service
     async def value(self) -> Tensors:
         return self.params
+
+    @rc.service
+    async def _keep_personal(self, layers: Tensors) -> None:
+        self.state.memory = layers
 
     @rc.service
     async def _is_unmixed(self) -> bool:
@@ -272,6 +279,11 @@ class ADPSGDWorker(RejoiningReplica):
         self.latest = await self.aggregator.value()
         if await ask_optional(lambda: self.aggregator._is_unmixed()):  # pyright: ignore[reportPrivateUsage]
             self.log(**{NO_PROGRESS: "it has merged no other peer's model"})
+
+    async def report_round(self, round: int, params: Tensors) -> None:
+        await super().report_round(round, params)
+        if layers := select_personal_layers(self.state.memory):
+            await ask_optional(partial(self.aggregator._keep_personal, layers))  # pyright: ignore[reportPrivateUsage]
 
     async def teardown(self) -> None:
         if self.latest is not None:

@@ -18,6 +18,7 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.host import merging, resume_optimizer
 from rolecall.architectures.base.server.clocks import Clocks
+from rolecall.architectures.base.server.parameter_server import blend_statistics
 from rolecall.architectures.base.server.worker import Push
 from rolecall.architectures.fedasync import DISCOUNTING_OPTIONS, FEDASYNC, DiscountingServer
 from rolecall.core.tensors import Tensors
@@ -123,6 +124,8 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
                 return buffer.optimizer
             total = (combined.only("trained") - params.only("trained")) * count
             statistics = combined.only("statistics", "counter")
+        if statistics and count < size:  # else a single client could decide those of the final model
+            statistics = blend_statistics(params, statistics, size / count - 1)
         moved = await merging(self, params, _step, params, total, statistics, self.server_lr / size)
         samples = sum(update.samples for update in buffer.updates)
         return await self._move_to(moved, samples, buffer.optimizer)

@@ -121,6 +121,12 @@ def personal(params: Tensors, memory: Tensors | None) -> Tensors:
     return join_lazily(params, memory.select({name: name.removeprefix(LOCAL) for name in names}))
 
 
+def select_personal_layers(memory: Tensors | None) -> Tensors | None:
+    """Return a memory without the optimizer's state; None if it has no personal layers."""
+    names = {name: name for name in memory or () if name.startswith(LOCAL)}
+    return memory.select(names) if memory and names else None
+
+
 class DefaultBatchSize(int):
     """A batch size that nobody has chosen: that of a `DataLoader` takes its place."""
 

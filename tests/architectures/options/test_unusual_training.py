@@ -386,3 +386,9 @@ def test_a_last_test_batch_of_one_sample_works_with_the_statistics_of_batches():
     expected = nn.functional.mse_loss(net(x), x[:, :1]).item()
     for model in (TorchModel(net, loss="mse"), TorchModel(net, loss="mse", evaluate=evaluate)):
         assert model.evaluate(model.parameters(), TensorDataset(x, x[:, :1])).loss == pytest.approx(expected)
+
+
+def test_a_single_test_sample_is_explained_with_the_statistics_of_batches():
+    model = TorchModel(nn.Sequential(nn.BatchNorm1d(3, track_running_stats=False), nn.Linear(3, 1)), loss="mse")
+    with pytest.raises(rc.errors.CallerError, match="track_running_stats"):
+        model.evaluate(model.parameters(), TensorDataset(torch.ones(1, 3), torch.ones(1, 1)))

@@ -177,3 +177,17 @@ def test_a_checkpoint_of_a_secure_run_has_no_sample_counts(tmp_path, caplog):
         assert (f"of {len(shares(4)[1])}" in described) == is_listed
     run(build({}, rounds=2, secure="secagg"), resume=tmp_path / "none")
     assert "different data" not in caplog.text
+
+
+@pytest.mark.parametrize("fraction", [0.01, 0.5])
+def test_a_sample_that_is_mostly_empty_is_named(fraction, caplog):
+    app = fedavg.app(MODEL, shares(4), rounds=2, fraction=fraction, privacy=CentralDP(1, clip=1))
+    rc.run_sync(app, engine="sim")
+    assert ("add noise alone" in caplog.text) == (fraction == 0.01)
+
+
+def test_an_adaptive_bound_recovers_after_many_rounds_without_change():
+    privacy, bound = CentralDP(0, clip=1, quantile=0.5, clip_lr=10), 1.0
+    for vote in [0.5] * 200 + [-0.5] * 6:
+        bound = privacy.adapt_bound(bound, vote)
+    assert bound > 1

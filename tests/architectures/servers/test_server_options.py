@@ -392,3 +392,24 @@ def test_the_options_of_a_users_roles_may_have_the_names_of_keywords():
     assert set(app.roles["client[1-1]"]["trainer"].options) == {"batch_size", "lr", "optimizer"}
     assert set(app.roles["server"]["coordinator"].options) == {"rounds", "quorum", "deadline_s", *given}
     assert rc.run_sync(app, engine="sim").final == rc.run_sync(own_app(), engine="sim").final
+
+
+@pytest.mark.parametrize("name", ["fedasync", "fedat", "hermes", "own"])
+def test_the_rounding_of_downloads_stays_out_of_the_servers_model(name):
+    def final(lr, upload):
+        codecs = {"download": "quantize(4)", "upload": upload}
+        if name == "own":
+            return rc.run_sync(own_app(common=codecs | {"lr": lr}), engine="sim").final.flat
+        return run(name, lr=lr, devices=None, **codecs, **({"gate": False} if name == "hermes" else {})).final.flat
+
+    np.testing.assert_allclose(final(0, None), start(), atol=1e-12)
+    np.testing.assert_allclose(final(0.2, None), final(0.2, "lossless"), atol=1e-12)
+
+
+@pytest.mark.parametrize("rule", [None, Median()])
+def test_a_short_last_buffer_moves_the_statistics_as_little_as_the_weights(rule):
+    def change(buffer_size):
+        options = {"buffer_size": buffer_size, "rounds": 1, "rule": rule, "test": FLOAT32[2], "devices": None}
+        return run("fedbuff", normalized(), FLOAT32[1:4], **options).final["1.running_mean"]  # from zeros
+
+    np.testing.assert_allclose(change(12), change(3) / 4, rtol=1e-5)

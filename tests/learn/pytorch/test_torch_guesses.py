@@ -290,3 +290,33 @@ def test_the_state_of_a_metric_is_moved_to_where_its_batches_are():
     metric = Moved()
     model = TorchModel(nn.Linear(4, 2), metrics={"moved": metric})
     assert model.evaluate(model.parameters(), DATA).metrics == {"moved": 1} and not metric.is_moved
+
+
+class WithFeatures(nn.Module):
+    def __init__(self, draw):
+        super().__init__()
+        self.register_buffer("features", draw(4, 4), persistent=False)
+        self.head = nn.utils.parametrizations.weight_norm(nn.Linear(4, 2))
+
+    def forward(self, x):
+        return self.head(x @ self.features)
+
+
+@pytest.mark.parametrize("draw", [torch.randn, torch.ones])
+def test_random_tensors_that_the_runs_seed_does_not_reach_are_named(draw, caplog):
+    first_weights(TorchModel(lambda: WithFeatures(draw)), 1)
+    assert ("'features' is random, but not in state_dict()" in caplog.text) == (draw is torch.randn)
+
+
+@pytest.mark.parametrize("is_frozen", [True, False])
+def test_a_factory_that_gives_each_role_other_frozen_weights_is_named(is_frozen, caplog):
+    rng = np.random.default_rng(0)
+
+    def make():
+        net = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
+        net[0].weight = nn.Parameter(torch.tensor(rng.normal(size=(4, 4))).float(), requires_grad=not is_frozen)
+        return net
+
+    notices.forget_warnings()
+    rc.run_sync(fedavg.app(make, [DATA] * 3, rounds=1), engine="sim")
+    assert caplog.text.count("other values of '0.weight'") == is_frozen

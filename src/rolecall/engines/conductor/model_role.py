@@ -10,6 +10,7 @@
 If different kinds of roles fit equally well, the kind with the fewest members is taken, with a warning. Of peers
 that have split into groups, the first of the largest group is taken, by the field `reachable_peers` of their states.
 A peer that was cut off from the others, or that is behind them in lockstep, is taken only if there is no other.
+So is one that lacks the others' personal layers, such as the center of EASGD.
 """
 
 from __future__ import annotations
@@ -78,6 +79,7 @@ def _infer(run: RunState, states: Mapping[RoleId, StateSummary]) -> RoleId | Non
             return None
         role = _choose_rarest(rivals)
         peers = _exclude_stragglers(run, [peer for peer in rivals if peer.name == role.name], states)
+        peers = [peer for peer in peers if states[peer].has_personal_layers] or peers
         role = _prefer_largest_group(run, min(peers), {peer: states[peer] for peer in peers})
     rival = min((other for other in rivals if not _are_peers(run, role, other)), default=None)
     if rival is not None and role in holders:

@@ -20,6 +20,7 @@ class StateSummary(msgspec.Struct, frozen=True):
         is_ambiguous: it has no such field, and several `Tensors`.
         reachable_peers: its field of that name, 0 if it has none.
         is_cut_off, round: likewise.
+        has_personal_layers: its memory has some.
     """
 
     declares_params: bool
@@ -28,6 +29,7 @@ class StateSummary(msgspec.Struct, frozen=True):
     reachable_peers: int = 0
     is_cut_off: bool = False
     round: int = 0
+    has_personal_layers: bool = False
 
     @classmethod
     def of(cls, state: Any) -> StateSummary:
@@ -36,7 +38,8 @@ class StateSummary(msgspec.Struct, frozen=True):
         is_ambiguous = has and not declares and len(list(tensors_in(state))) > 1
         reachable_peers = _field(state, "reachable_peers", int) or 0
         is_cut_off = bool(_field(state, "is_cut_off", bool))
-        return cls(declares, has, is_ambiguous, reachable_peers, is_cut_off, round_of(state) or 0)
+        has_layers = has and _select_personal(memory_of(state)) is not None
+        return cls(declares, has, is_ambiguous, reachable_peers, is_cut_off, round_of(state) or 0, has_layers)
 
 
 class HeldModel(msgspec.Struct, frozen=True):
@@ -53,12 +56,7 @@ class HeldModel(msgspec.Struct, frozen=True):
 
     def drop_optimizer_state(self) -> HeldModel:
         """Return the model with only the personal layers in its memory."""
-        if not self.memory:
-            return self
-        from rolecall.learn.model import LOCAL  # numpy is slow to import
-
-        names = {name: name for name in self.memory if name.startswith(LOCAL)}
-        return HeldModel(self.params, self.memory.select(names) if names else None)
+        return HeldModel(self.params, _select_personal(self.memory)) if self.memory else self
 
 
 def params_of(state: Any) -> Tensors | None:
@@ -136,6 +134,14 @@ def tensors_in(value: Any) -> Iterator[Tensors]:
     elif isinstance(value, (list, tuple)):
         for part in value:
             yield from tensors_in(part)
+
+
+def _select_personal(memory: Tensors | None) -> Tensors | None:
+    if not memory:
+        return None
+    from rolecall.learn.model import select_personal_layers  # numpy is slow to import
+
+    return select_personal_layers(memory)
 
 
 def _parts(state: Any) -> list[Any]:

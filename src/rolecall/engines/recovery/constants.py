@@ -6,13 +6,11 @@ What a class or factory makes needs no hash: it draws from the run's seed.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Any
 
 from rolecall.app.population import sample_roles
 from rolecall.app.spec import App
-
-_NOT_CONSTANT: Final = ("requires_grad", "is_meta")
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +32,7 @@ def hash_constants(app: App, restored: str | None = None) -> dict[str, str]:
     if not given:
         return {}
     from rolecall.runtime.hosting.contents import is_module  # numpy is slow to import
-    from rolecall.runtime.hosting.weights import find_weights, hash_roughly
+    from rolecall.runtime.hosting.weights import find_weights, hash_roughly, hash_unsaved
 
     found: dict[str, str | None] = {}
     frozen: dict[int, str | None] = {}
@@ -43,28 +41,11 @@ def hash_constants(app: App, restored: str | None = None) -> dict[str, str]:
         if name != "model":
             found[f"the tensors in the {name.replace('_', ' ')} of {role}"] = hash_roughly(find_weights(value))
         elif is_module(module := getattr(value, "_module", value)):
-            found |= {f"{path!r} in the model of {role}": hash_roughly(each) for path, each in _find_unsaved(module)}
+            found |= {f"{path!r} in the model of {role}": digest for path, digest in hash_unsaved(module).items()}
             frozen[key] = hash_roughly(each for each in module.parameters() if is_varied and not each.requires_grad)
     known = frozen.get(models.get(restored or "", 0))
     found |= {f"the frozen weights of {given[key][0]}": own for key, own in frozen.items() if own != known}
     return {key: digest for key, digest in found.items() if digest}
-
-
-def _find_unsaved(module: Any) -> Iterator[tuple[str, list[Any]]]:
-    """Yield the arrays of each buffer and attribute that is neither in `state_dict()` nor computed from its entries."""
-    import torch
-
-    from rolecall.runtime.hosting.weights import find_weights
-
-    saved, builtin = module.state_dict(keep_vars=True), vars(torch.nn.Module())
-    known = {id(each) for each in saved.values()}
-    for prefix, layer in module.named_modules():
-        for name, value in (*layer.named_buffers(recurse=False), *vars(layer).items()):
-            key = f"{prefix}.{name}".lstrip(".")
-            is_derived = not saved.keys().isdisjoint((key, f"{key}_orig", f"{key}_v"))  # by pruning or `weight_norm`
-            if name not in builtin and not is_derived:
-                arrays = (each for each in find_weights(value) if id(each) not in known)
-                yield key, [each for each in arrays if not any(getattr(each, flag, False) for flag in _NOT_CONSTANT)]
 
 
 def warn_of_other_constants(before: Mapping[str, str], now: Mapping[str, str]) -> None:

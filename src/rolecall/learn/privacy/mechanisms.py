@@ -114,7 +114,8 @@ class GaussianPrivacy:
             return bound
         # The limit is symmetric about the quantile. Otherwise the noise would push the bound in one direction.
         limit = max(self.quantile, 1 - self.quantile)
-        return bound * math.exp(-self.clip_lr * min(limit, max(-limit, 0.5 + mean_vote - self.quantile)))
+        adapted = bound * math.exp(-self.clip_lr * min(limit, max(-limit, 0.5 + mean_vote - self.quantile)))
+        return max(adapted, min(bound, 1e-12))  # it could never grow again from 0
 
     @property
     def neutral_vote(self) -> float:

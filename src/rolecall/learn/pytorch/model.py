@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 import numpy as np
 
-from rolecall.core.errors import CallerError, ConfigError, WrongType, summary_of
+from rolecall.core.errors import CallerError, ConfigError, WrongType, message_of, summary_of
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import ELEMENT_SEED, is_packaged, repeatable
 from rolecall.core.tensor_buffers import Array
@@ -296,6 +296,7 @@ class TorchModel:
         A model that was given a module or a seed, or has loaded parameters, returns itself.
         """
         from rolecall.learn.pytorch.modules import made
+        from rolecall.runtime.hosting.weights import hash_unsaved
 
         if self._make is None or seed == self._seed:
             return self
@@ -305,8 +306,13 @@ class TorchModel:
             logger.warning("%r keeps its weights whatever the run's seed is: %s. Give it seed=.", self, problem)
             return self
         del again
-        model = copy.deepcopy(self)
-        model._write(made(self._make, seed).state_dict())
+        model, seeded = copy.deepcopy(self), made(self._make, seed)
+        if name := _find_other(hash_unsaved(self._module), hash_unsaved(seeded)):
+            # Replacing it would invalidate the saved models and checkpoints of this program.
+            problem = "so it follows neither the run's seed nor the weights that it may be computed from"
+            hint = "Make it a persistent buffer, or give seed="
+            logger.warning("%r: %r is random, but not in state_dict(), %s. %s.", self, name, problem, hint)
+        model._write(seeded.state_dict())
         model._reset()  # its copies were those of this model
         model._seed = seed
         return model
@@ -744,6 +750,9 @@ class TorchModel:
         try:
             return self._score(params, data, self._loss)
         except Exception as error:
+            if len(data) == 1 and "more than 1 value per channel" in message_of(error):
+                problem = "it is tested on a single sample, and BatchNorm without running statistics needs two"
+                raise CallerError(f"{self!r}: {problem}. Set track_running_stats=True, or use GroupNorm.") from error
             if self._train is None or isinstance(error, WrongType | ConfigError):
                 raise
             problem = f"there is train= and no evaluate=, so it is tested by `forward` and the loss {self._loss.name!r}"
@@ -875,6 +884,17 @@ class TorchModel:
         vars(self).update({name: getattr(other, name) for name in shared})
         return are_interchangeable_models(vars(self), vars(other))
 
+    def _find_other_constant(self, other: Self) -> str | None:
+        """Return the name of a tensor that is neither trained nor sent, and has other values in a like model."""
+        from rolecall.runtime.hosting.weights import hash_roughly, hash_unsaved
+
+        def hash_all(model: TorchModel) -> dict[str, str | None]:
+            state, changing = model._module.state_dict(), model._entries.changing
+            frozen = (name for name in model._entries.whole if name in state and name not in changing)
+            return {name: hash_roughly([state[name]]) for name in frozen} | hash_unsaved(model._module)
+
+        return _find_other(hash_all(self), hash_all(other)) if self._entries == other._entries else None
+
     def _unshare(self, *, with_frozen: bool = False) -> None:
         """Take a copy of a shared module, before it is changed or handed out."""
         from rolecall.learn.pytorch.frozen_weights import in_common
@@ -959,3 +979,7 @@ class TorchModel:
             raise WrongType(f"{self!r}: {what}", "Tensors", type(found).__name__)
         if found.spec != self._spec and not self._entries.fit(self._module, found):
             found.require_spec(self._spec, f"{self!r}: {what}")
+
+
+def _find_other(hashes: Mapping[str, str | None], others: Mapping[str, str | None]) -> str | None:
+    return next((name for name, own in hashes.items() if own and others.get(name) not in (own, None)), None)

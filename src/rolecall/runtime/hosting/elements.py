@@ -20,6 +20,7 @@ from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.elements import ElementDeclaration, check_element
 from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import ElementError, RolecallError, nearest, summary_of
+from rolecall.core.notices import warn_once
 from rolecall.core.on_use import OnUse
 from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for
 from rolecall.runtime.hosting.baselines import Baseline
@@ -476,8 +477,18 @@ class _Builder:
         if is_packaged(self._source.make) and hasattr(self._source.make, _COPIES):
             self._instance.node.cache.built.add((self._declared.name, id(self._source.make)))
         if self._source.identity is not None and self._declared.load != "fresh":
-            self._instance.node.cache.offer(self._declared.name, self._source.identity, value, self._source)
+            first = self._instance.node.cache.offer(self._declared.name, self._source.identity, value, self._source)
+            if type(first) is type(value) and not self._source.restore:  # each node may have its own file
+                self._compare_constants(value, first)
         return value
+
+    def _compare_constants(self, value: Any, first: Any) -> None:
+        if hasattr(value, "_find_other_constant") and (name := value._find_other_constant(first)):
+            warn_once(
+                f"{self._declared.name}: each role builds it with other values of {name!r}, which is neither trained "
+                "nor sent. Unless that is intended, create the random generator inside the constructor with a fixed "
+                "seed, or give a module instead of its class or function."
+            )
 
     def _decoded(self, option: Any) -> Any:
         if not isinstance(option, EncodedOption):

@@ -68,7 +68,7 @@ class _Template:
         self.first = first
         self.value = first.replicate()  # the role that has the first one may change it
         self.keep_alive = keep_alive
-        self.is_verified = False
+        self.is_verified = self.is_compared = False
 
 
 class RunCache:
@@ -122,19 +122,24 @@ class RunCache:
         template = self._templates[slot].get(key()) if slot in self._templates else None
         return template.value if template is not None and template.is_verified else None
 
-    def offer(self, slot: str, key: Callable[[], str], value: Any, keep_alive: object) -> None:
+    def offer(self, slot: str, key: Callable[[], str], value: Any, keep_alive: object) -> Any | None:
         """Remember an element that has just been built, or let it share the memory of an equal one.
 
         A factory may return something different each time, so it is skipped only after two of its results were equal.
+        Return the first result when another is found to differ from it, once.
         """
         if not (hasattr(type(value), "replicate") and hasattr(type(value), "share_with")):
-            return
+            return None
         templates = self._templates.setdefault(slot, {})
         template = templates.get(key())
         if template is None:
             templates[key()] = _Template(value, keep_alive)
         elif value is not template.first and value.share_with(template.value):
             template.is_verified = True
+        elif not template.is_compared:
+            template.is_compared = True
+            return template.value
+        return None
 
     def decoded(self, table: list[Any], decode: Callable[[], Any]) -> Any:
         """Return the object that one of `tables` encodes; it is decoded once."""

@@ -23,6 +23,7 @@ T = TypeVar("T")
 _LARGE_BYTES: Final = 1 << 20
 _SAMPLE_RUNS: Final = 16
 _RUN_LENGTH: Final = 256
+_NOT_CONSTANT: Final = ("requires_grad", "is_meta")
 _UNHASHABLE: Final = (TypeError, ValueError, RuntimeError)  # objects, sparse tensors, lazy layers
 
 
@@ -125,3 +126,20 @@ def find_weights(value: Any) -> Iterator[Any]:
                 todo += (part for part in parts if isinstance(part, msgspec.Struct))
             elif kind_of(item) == "whole":
                 todo += list_members(item, None).values()
+
+
+def hash_unsaved(module: Any) -> dict[str, str | None]:
+    """Hash the arrays of each buffer and attribute that is neither in `state_dict()` nor computed from its entries."""
+    import torch
+
+    saved, builtin = module.state_dict(keep_vars=True), vars(torch.nn.Module())
+    known, hashes = {id(each) for each in saved.values()}, dict[str, str | None]()
+    for prefix, layer in module.named_modules():
+        for name, value in (*layer.named_buffers(recurse=False), *vars(layer).items()):
+            key = f"{prefix}.{name}".lstrip(".")
+            is_derived = not saved.keys().isdisjoint((key, f"{key}_orig", f"{key}_v"))  # by pruning or `weight_norm`
+            if name not in builtin and not is_derived:
+                arrays = (each for each in find_weights(value) if id(each) not in known)
+                constants = (each for each in arrays if not any(getattr(each, flag, False) for flag in _NOT_CONSTANT))
+                hashes[key] = hash_roughly(constants)
+    return hashes

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import anyio
 import msgspec
@@ -25,7 +25,7 @@ from rolecall.core.notices import warn_once
 from rolecall.core.options import check_values, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Differentiable, Gradient, LearningRate, Update, lr_at, mean_metrics, personal
-from rolecall.learn.model import NO_TENSORS, Trainable, resolve_batch_size
+from rolecall.learn.model import LOCAL, NO_TENSORS, Trainable, resolve_batch_size, select_personal_layers
 from rolecall.learn.sharing import SharingState
 from rolecall.learn.stopping import StoppingState
 
@@ -287,6 +287,7 @@ class Replica(RoundHooks, Worker):
     async def report_round(self, round: int, params: Tensors) -> None:
         """Report the work up to a round (counted from 1), and test the model, if a test is due."""
         if self.is_test_round(round):
+            self._start_personal_layers(params)
             samples, means = sum(update.samples for update in self.unreported), mean_metrics(self.unreported)
             self.unreported = []
             now_s = anyio.current_time()
@@ -294,6 +295,13 @@ class Replica(RoundHooks, Worker):
             await self.report(round, samples, means.pop("loss", None), began_s, means)
             self.since_s = now_s
             await self.after_round(round, params)
+
+    def _start_personal_layers(self, params: Tensors) -> None:
+        """Give a node that has not trained yet the initial personal layers, for its test and its saved model."""
+        model, memory = cast(Any, self.model), self.state.memory or NO_TENSORS
+        names = {name: LOCAL + name for name in getattr(model, "_personal_names", ())}
+        if names and not self._is_auxiliary and select_personal_layers(memory) is None:
+            self.state.memory = memory | model.whole(params).select(names)
 
 
 def check_local_training(where: str, settings: LocalTraining, local_steps: int) -> None:

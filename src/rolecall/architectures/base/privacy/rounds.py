@@ -408,6 +408,9 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         if await self._get_weighting("privacy") == "loss":
             raise ConfigError("privacy", "weights by loss depend on private data", hint="Remove rule=")
         expected = sampling.expected or 1
+        if expected < 1:
+            text = "only %.2g clients are selected on average, so many rounds add noise alone. Raise fraction"
+            warn_once(self, None, text, expected)
         self._check_vote_noise(privacy, privacy.split_noise(expected)[1] / expected)
         selected, chosen = len(chosen), self._drop_departed(chosen)
         if self.secure is not None and chosen:

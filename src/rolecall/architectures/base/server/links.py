@@ -9,7 +9,7 @@ import rolecall as rc
 from rolecall.architectures.base.encoding import CodecRole, EncodedModel, decode_model, decode_trained
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
-from rolecall.learn.codecs import Encoded, MalformedUpdate
+from rolecall.learn.codecs import Encoded, Lossless, MalformedUpdate, Uncompressed
 from rolecall.learn.merging import InvalidUpdate, update_fault
 from rolecall.learn.model import NO_TENSORS
 
@@ -50,6 +50,11 @@ class ServerLink(CodecRole):
     """Base of the roles at either end of the link between a parameter server and a worker."""
 
     _offered: tuple[int, PulledModel] | None = None
+
+    @property
+    def _encodes_changes(self) -> bool:
+        """Whether a model is pushed as its change, which also keeps a download's rounding out of the server's model."""
+        return self.upload_codec is not None or not isinstance(self._download, Lossless | Uncompressed)
 
     async def _offer(self, params: Tensors, version: int) -> PulledModel:
         """Return a version of the model as it is sent; it is encoded once for all workers."""

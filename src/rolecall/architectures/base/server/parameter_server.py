@@ -19,7 +19,7 @@ from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.worker import Job, Push, Pushed, PushWorker
-from rolecall.architectures.base.tolerance import WARNINGS
+from rolecall.architectures.base.tolerance import WARNINGS, has_own_hook
 from rolecall.architectures.base.transforming import has_transforms, require_transformed, transform_change
 from rolecall.core.error_summary import summarize_for_others
 from rolecall.core.errors import CallerError, ConfigError, Parked, QuorumMissed, RolecallError, RoleLost
@@ -265,7 +265,10 @@ class ParameterServer(RoundCoordinator, ServerLink):
             self.run_in_background(self._call_worker, worker, job, pulled if job.pull else None, exact)
 
     def _needs_reference(self) -> bool:
-        return self.upload_codec is not None or (self.receives == "model" and has_transforms(self, "on_server"))
+        if self.upload_codec is not None or (self.receives == "model" and has_transforms(self, "on_server")):
+            return True
+        # A subclass may receive models, whatever its base declares.
+        return self._encodes_changes and (self.receives == "model" or has_own_hook(type(self), "on_update"))
 
     def _choose_reference(self, worker: rc.RoleId, job: Job) -> Tensors | None:
         """Return the exact model that an encoded difference from this job is added to; None if the push is whole."""
@@ -309,9 +312,6 @@ class ParameterServer(RoundCoordinator, ServerLink):
         await self.on_update(worker, result, staleness)
 
     async def _transform_received(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
-        if pulled is not None and self.upload_codec is None and self.download_codec is not None:
-            # The worker has sent a whole model, which it has trained from the rounded one.
-            pulled = await self._accept_model(PulledModel(encoded=await self._encode_download(pulled, push.version)))
         start, is_gradient = (pulled or self.params) if self.receives == "model" else None, self.receives == "gradient"
         known: dict[str, Any] = {"round": self.state.round + 1, "samples": push.samples, "step": self.clocks[worker]}
         values = await transform_change(
@@ -390,7 +390,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         raise QuorumMissed(where, needed, len(self.clocks), {**earlier, **(latest or {})}, hint=hint) from cause
 
 
-def blend_statistics(params: Tensors, pushed: Tensors, staleness: int) -> Tensors:
+def blend_statistics(params: Tensors, pushed: Tensors, staleness: float) -> Tensors:
     """Return the running statistics and counters of `params` after a push, for `params.replace(...)`.
 
     Statistics move toward those in `pushed` by `1 / (1 + staleness)`, and counters take the maximum. Adding a stale

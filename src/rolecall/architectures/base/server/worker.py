@@ -179,7 +179,8 @@ class PushWorker(Worker, LocalTester, ServerLink):
 
     async def _transform_push(self, push: Push, job: Job, start: Tensors) -> Push:
         """Return a push after the transforms, and with the parts of the model, which they and a codec need."""
-        if not push.values or (self.upload_codec is None and not has_transforms(self, "on_client")):
+        is_encoded = self._encodes_changes if self.pushes == "model" else self.upload_codec is not None
+        if not push.values or not (is_encoded or has_transforms(self, "on_client")):
             return push
         values = await transform_change(
             self,
@@ -206,11 +207,11 @@ class PushWorker(Worker, LocalTester, ServerLink):
         return start if job.pull else None
 
     async def _encode_push(self, push: Push, job: Job, to: str, pulled: Tensors | None = None) -> Push:
-        if self.upload_codec is None or not push.values:
+        if not push.values or (self.upload_codec is None and (pulled is None or not self._encodes_changes)):
             return push
         states, rng = self.training.codecs, self.rng(f"upload {to}", job.clock)
         encoded, state = await merging(
-            self, push.values, encode_trained, self.upload_codec, push.values, pulled, states.get(to), rng
+            self, push.values, encode_trained, self._upload, push.values, pulled, states.get(to), rng
         )
         if state is not None:
             states[to] = state
