@@ -180,6 +180,7 @@ def test_a_saved_setting_that_the_class_no_longer_has_is_refused(tmp_path):
         (fedavg, "optimizer", "fedavgm", "fedavgm(0.5)", "is now FedAvgM(lr=0.5, beta=0.9)"),
         (hfl, "transforms", "sign_flip([1])", "sign_flip([2])", "transforms was SignFlip("),
         (fedbuff, "objective", Decay(), "proximal_term", "objective was Decay and is now ProximalTerm"),
+        (fedavg, "download", "ef(topk(0.2))", None, "compression was on and is now off"),
         (fedavg, "lr", 0.1, decay, "schedule of lr was none and is now decay"),
         (dpsgd, "lr", partial(decay, first=0.1), 0.1, "was decay(first=0.1) and is now none"),
         (hfl, "lr", partial(decay, first=0.1), partial(decay, first=0.2, token="hunter2"), "is now decay(first=0.2, #"),

@@ -132,7 +132,8 @@ class DynamicCoordinator(Coordinator):
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         mean, last, round = await super().merged(sent, params), self.changes.last, self.state.round + 1
-        asked = self.confirming.only(self._drop_departed([*self._replied])).within(quorum=0, deadline_s=self.deadline_s)
+        asked = self.confirming.only(self._drop_departed([*self._replied]))
+        asked = asked.within(quorum=0, deadline_s=self.deadline_s, late="ignore")  # a slow client confirms later
         agree = await asked.call_each(lambda who: ConfirmingClient.confirm_change.bind(round, last.get(who, 0)))
         if not all(agree.values()):  # a lost sum cannot be subtracted, since the server knows only the total
             self.logger.warning("round %d: a client has lost its sum of changes, so all sums begin again", round)

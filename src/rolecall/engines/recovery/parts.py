@@ -26,7 +26,8 @@ def describe_parts(app: App) -> dict[str, str]:
         if (kind := name.rpartition("_")[2]) in given:
             value = spec.options.get("objectives", spec.class_ or spec.factory or spec.value)
             given[kind][id(value)] = value
-    found = {}
+    has_codecs = any(name.endswith("_codec") for role in roles for name in role.elements)
+    found = {"compression": "on" if has_codecs else "off"}  # without codecs, no parameter says so
     for kind, values in given.items():
         describe = _name if kind == "objective" else _describe  # an objective's settings are among the parameters
         with suppress(ConfigError):  # the role that cannot build it reports that

@@ -162,6 +162,9 @@ class RejoiningReplica(Replica):
         params = self.current_params if found.params is None else found.params
         if not await self.averageable({source: params}, self.current_params, round):
             return None
+        if found.params is None and found.round and not self.model_round and getattr(self, "secure", None):
+            text = "under secure= it skips to round %d with its initial model, which sets its neighbours back. %s."
+            self.logger.warning(text, found.round, 'After a restart, on_failure="rerun" would restore its own')
         last_round = await self.agree_on_skipping(found.round)
         await self.adopt_model(msgspec.structs.replace(found, params=params))
         self.state.downloaded_round = last_round
