@@ -38,7 +38,6 @@ from rolecall.core.options import Configurable, with_default
 from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Encoded
-from rolecall.learn.model import select_personal_layers
 from rolecall.learn.sharing import Sharing, SharingState
 
 __all__ = ("ADPSGDWorker", "ExchangeAggregator", "ExchangeState", "app")
@@ -49,8 +48,7 @@ Mode = Literal["both", "active", "passive"]
 class ExchangeState(msgspec.Struct):
     """A node's model, and how many exchanges with neighbours it has started and completed.
 
-    `added` counts the worker's rounds, and `merged` the exchanges of both sides. `memory` has the worker's personal
-    layers, which are saved with the model and never exchanged.
+    `added` counts the worker's rounds, and `merged` the exchanges of both sides.
     """
 
     params: Tensors | None = None
@@ -60,7 +58,7 @@ class ExchangeState(msgspec.Struct):
     merged: int = 0
     sharing_state: SharingState | None = None
     sharing_name: str = ""
-    memory: Tensors | None = None
+    _uses_memory_of_node: ClassVar[bool] = True  # the worker has the personal layers of this model
 
 
 class ExchangeAggregator(SharingRole, PeerCaller):
@@ -119,10 +117,6 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     @rc.service
     async def value(self) -> Tensors:
         return self.params
-
-    @rc.service
-    async def _keep_personal(self, layers: Tensors) -> None:
-        self.state.memory = layers
 
     @rc.service
     async def _is_unmixed(self) -> bool:
@@ -261,6 +255,7 @@ class ADPSGDWorker(RejoiningReplica):
         await self.aggregator.start(self.model.parameters())
         if self.state.round and self.latest is None:  # a peer that is added at a resume downloads it at once
             self.latest = await self.aggregator.value()
+        was_finished = 0 < self.rounds <= self.state.round
         while self.state.round < self.rounds:
             await self.safe_point()
             await self.rejoin_peers()
@@ -275,15 +270,11 @@ class ADPSGDWorker(RejoiningReplica):
             self._require_parts_used(self.state.round)
             self.latest = await self.aggregator.add(params, trained)
             await self.report_round(self.state.round, self.latest)
-        await self.aggregator.average()
+        if not was_finished:
+            await self.aggregator.average()
         self.latest = await self.aggregator.value()
         if await ask_optional(lambda: self.aggregator._is_unmixed()):  # pyright: ignore[reportPrivateUsage]
             self.log(**{NO_PROGRESS: "it has merged no other peer's model"})
-
-    async def report_round(self, round: int, params: Tensors) -> None:
-        await super().report_round(round, params)
-        if layers := select_personal_layers(self.state.memory):
-            await ask_optional(partial(self.aggregator._keep_personal, layers))  # pyright: ignore[reportPrivateUsage]
 
     async def teardown(self) -> None:
         if self.latest is not None:

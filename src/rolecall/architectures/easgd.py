@@ -32,7 +32,7 @@ BETA = 0.9
 
 
 class CenterVariable(cosgd.AuxiliaryVariable):
-    """The model z, which is the result of the run. Its scores are those of the run."""
+    """The model z, which gives the result and the scores of the run, unless the model has personal layers."""
 
     holds_run_model = True
 
@@ -91,5 +91,5 @@ EASGD = cosgd.COSGD.variant(
 
 @EASGD.builder
 def app(model: AnyModel, data: AnyData, **given: Unpack[keywords.EASGD]) -> rc.App:
-    """Build an application from a model and data, as `dpsgd.app` does. Its model is that of the node `center`."""
+    """Build an application as `dpsgd.app` does. Unless layers are personal, the result is `center`'s."""
     return EASGD.build(model, data, given)

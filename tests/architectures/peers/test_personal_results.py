@@ -73,3 +73,22 @@ def test_a_late_peer_has_the_initial_personal_layers_until_it_trains(builder, jo
     assert has_trained or join_at == 12
     own = history.models["node4/aggregator" if builder is adpsgd else "node4/worker"]
     assert torch.equal(own.torch()["2.weight"], net[2].weight) != has_trained
+
+
+def test_resuming_a_finished_run_of_adpsgd_leaves_its_model(tmp_path):
+    first = rc.run_sync(build(adpsgd, 7), engine="sim", checkpoints=tmp_path)
+    assert rc.run_sync(build(adpsgd, 7), engine="sim", resume=tmp_path).final == first.final
+
+
+def test_adpsgd_resumes_with_personal_statistics_and_sends_none_to_its_aggregator(tmp_path, caplog):
+    def run(rounds, **options):
+        net = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.BatchNorm1d(8), nn.Linear(8, 2))
+        for parameter in net.parameters():
+            nn.init.constant_(parameter, 0.1)
+        return rc.run_sync(build(adpsgd, rounds, net), engine="sim", **options)
+
+    run(5, checkpoints=tmp_path)
+    history = run(8, resume=tmp_path)
+    assert not caplog.text and history.final["2.running_mean"].any()
+    held = msgspec.structs.astuple(history.states["node1/aggregator"])
+    assert not any("2." in name for each in held if isinstance(each, rc.Tensors) for name in each)

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import allreduce, fedavg
 from rolecall.core import notices
 from rolecall.errors import CallerError
 from rolecall.learn import MLP, ArrayDataset, TorchModel
@@ -308,8 +308,8 @@ def test_random_tensors_that_the_runs_seed_does_not_reach_are_named(draw, caplog
     assert ("'features' is random, but not in state_dict()" in caplog.text) == (draw is torch.randn)
 
 
-@pytest.mark.parametrize("is_frozen", [True, False])
-def test_a_factory_that_gives_each_role_other_frozen_weights_is_named(is_frozen, caplog):
+@pytest.mark.parametrize(("builder", "is_frozen"), [(fedavg, True), (fedavg, False), (allreduce, False)])
+def test_a_factory_that_gives_each_role_other_weights_is_named_if_nothing_replaces_them(builder, is_frozen, caplog):
     rng = np.random.default_rng(0)
 
     def make():
@@ -318,5 +318,5 @@ def test_a_factory_that_gives_each_role_other_frozen_weights_is_named(is_frozen,
         return net
 
     notices.forget_warnings()
-    rc.run_sync(fedavg.app(make, [DATA] * 3, rounds=1), engine="sim")
-    assert caplog.text.count("other values of '0.weight'") == is_frozen
+    rc.run_sync(builder.app(make, [DATA] * 3, rounds=1), engine="sim")
+    assert caplog.text.count("other values of '0.weight'") == (is_frozen or builder is allreduce)

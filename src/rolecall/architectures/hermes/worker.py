@@ -110,7 +110,7 @@ class HermesWorker(
     async def compute_push(self, params: Tensors, job: Job) -> Push:
         """Run one local round."""
         if job.pull:
-            self.hermes.pulled = params if self._encodes_changes or has_transforms(self, "on_client") else None
+            self.hermes.pulled = params if self._encodes_model_pushes or has_transforms(self, "on_client") else None
         if self.shard_memory and not self._is_warm:
             self._capacity = await self._measure_capacity(self.shard_memory, job)
         asked_s = anyio.current_time()

@@ -510,7 +510,7 @@ class Checkpointer:
             criterion=self._criterion,
             job=self._run.job,
         )
-        held = HeldModel.of(states[holder]) if holder in states else None
+        held = HeldModel.among(states, holder)
         return _Taken(checkpoint, metrics, model, best_model, holder, counters, held)
 
     def _is_driven(self, role: RoleId) -> bool:

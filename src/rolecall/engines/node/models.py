@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from rolecall.core.ids import RoleId
 from rolecall.core.role import CombinedStates
 from rolecall.core.tensors import Tensors
 
@@ -54,6 +55,12 @@ class HeldModel(msgspec.Struct, frozen=True):
         params = params_of(state)
         return None if params is None else cls(params, memory_of(state))
 
+    @classmethod
+    def among(cls, states: Mapping[RoleId, Any], role: RoleId) -> HeldModel | None:
+        """Return the model of a role, whose personal layers may be with another role of its node."""
+        params = params_of(states.get(role))
+        return None if params is None else cls(params, find_memory(states, role))
+
     def drop_optimizer_state(self) -> HeldModel:
         """Return the model with only the personal layers in its memory."""
         return HeldModel(self.params, _select_personal(self.memory)) if self.memory else self
@@ -76,6 +83,14 @@ def memory_of(state: Any) -> Tensors | None:
     return memory
 
 
+def find_memory(states: Mapping[RoleId, Any], role: RoleId) -> Tensors | None:
+    """Return the memory of a role, or the personal layers of its node if its state declares `_uses_memory_of_node`."""
+    if not _field(states[role], "_uses_memory_of_node", bool):
+        return memory_of(states[role])
+    beside = (_select_personal(memory_of(state)) for other, state in states.items() if other.home == role.home)
+    return next(filter(None, beside), None)
+
+
 def round_of(state: Any) -> int | None:
     """Return the field `round` of a state, None if it has none."""
     round: int | None = _field(state, "round", int)
@@ -96,17 +111,17 @@ def whole_model(held: HeldModel, elements: Iterable[Any]) -> Tensors | None:
     return None
 
 
-def own_model(state: Any, final: Tensors | None, ties: Mapping[str, str] | None = None) -> Tensors | None:
-    """Return the model of a role: `final` with the parameters and personal layers in its state; None without either."""
+def own_model(state: Any, memory: Tensors | None, final: Tensors | None, ties: Mapping[str, str]) -> Tensors | None:
+    """Return the model of a role: `final` with its parameters and its personal layers; None without either."""
     from rolecall.learn.model import personal  # numpy is slow to import
 
     params: Tensors | None = _field(state, "params", Tensors)
     if final is None:
         return params
-    own = personal(Tensors({}) if params is None else params, memory_of(state))
+    own = personal(Tensors({}) if params is None else params, memory)
     if params is None and not own:
         return None
-    return final | with_tied_names(own, ties or {}) if params is None or params.keys() < final.keys() else own
+    return final | with_tied_names(own, ties) if params is None or params.keys() < final.keys() else own
 
 
 def with_tied_names(tensors: Tensors, ties: Mapping[str, str]) -> Tensors:

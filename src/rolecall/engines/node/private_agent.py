@@ -106,8 +106,8 @@ class PrivateAgent(SiteAgent):
         states = {role: self._instance(role).state_value() for role in found}
         summaries = {role: (StateSummary.of(state), round_of(state)) for role, state in states.items()}
         best, round = self._states.best.list_models(), self._round
-        for role, state in states.items():
-            if role not in self._frozen and (held := HeldModel.of(state)) is not None:
+        for role in states:
+            if role not in self._frozen and (held := HeldModel.among(states, role)) is not None:
                 own = personal(held.params, held.memory)
                 whole = await self._states.whole_model(role, held) or own
                 self._frozen[role] = await anyio.to_thread.run_sync(compute_frozen_checksums, whole, own)
@@ -173,10 +173,11 @@ class PrivateAgent(SiteAgent):
 
     async def _collect_models(self, with_failed: bool) -> dict[str, Tensors]:
         states, models = self._states, dict[str, Tensors]()
-        for role, state in states.declared(with_failed).items():
-            if (held := HeldModel.of(state.value)) is not None:
+        values = {role: state.value for role, state in states.declared(with_failed).items()}
+        for role, value in values.items():
+            if (held := HeldModel.among(values, role)) is not None:
                 models[role.name] = await states.whole_model(role, held) or held.params
-            elif layers := personal(Tensors({}), memory_of(state.value)):
+            elif layers := personal(Tensors({}), memory_of(value)):
                 models[f"{role.name}.personal"] = with_tied_names(layers, states.list_tied_names())
         for role in states.best.rounds(is_between_rounds=True):
             if (held := states.best.model_of(role).model) is not None:

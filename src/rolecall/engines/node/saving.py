@@ -95,7 +95,7 @@ class RoleStates:
         """Return the model of a role, or an earlier one, with its frozen and personal layers; None if it has none."""
         order = sorted(list_roles(self._node), key=lambda instance: instance.id != role)
         elements = [vars(i.role).get(name) for i in order for name in i.declared.elements]
-        held = held or HeldModel.of(self.declared(with_failed=True)[role].value)
+        held = held or HeldModel.among({who: each.value for who, each in self.declared(with_failed=True).items()}, role)
         return None if held is None else await anyio.to_thread.run_sync(whole_model, held, elements)
 
     def take_snapshots(self, roles: list[RoleId] | None) -> dict[RoleId, TypedValue]:

@@ -300,14 +300,15 @@ class TorchModel:
 
         if self._make is None or seed == self._seed:
             return self
-        again, now = made(self._make, self._seed).state_dict(), self._module.state_dict()
-        if Tensors(again).digest() != Tensors(now).digest():  # such as a lambda over the variable of a loop
+        again, now = made(self._make, self._seed), self._module.state_dict()
+        if Tensors(again.state_dict()).digest() != Tensors(now).digest():  # such as a lambda over a loop's variable
             problem = "the module, or what its function makes, has changed since the model was constructed"
             logger.warning("%r keeps its weights whatever the run's seed is: %s. Give it seed=.", self, problem)
             return self
+        unsaved = dict(hash_unsaved(again).items() & hash_unsaved(self._module).items())  # without uninitialized ones
         del again
         model, seeded = copy.deepcopy(self), made(self._make, seed)
-        if name := _find_other(hash_unsaved(self._module), hash_unsaved(seeded)):
+        if name := _find_differing_name(unsaved, hash_unsaved(seeded)):
             # Replacing it would invalidate the saved models and checkpoints of this program.
             problem = "so it follows neither the run's seed nor the weights that it may be computed from"
             hint = "Make it a persistent buffer, or give seed="
@@ -884,16 +885,17 @@ class TorchModel:
         vars(self).update({name: getattr(other, name) for name in shared})
         return are_interchangeable_models(vars(self), vars(other))
 
-    def _find_other_constant(self, other: Self) -> str | None:
-        """Return the name of a tensor that is neither trained nor sent, and has other values in a like model."""
+    def _find_difference(self, other: Self, *, with_sent: bool) -> str | None:
+        """Return the name of a constant, or of an entry that is sent, with other values in a model of the same kind."""
         from rolecall.runtime.hosting.weights import hash_roughly, hash_unsaved
 
         def hash_all(model: TorchModel) -> dict[str, str | None]:
-            state, changing = model._module.state_dict(), model._entries.changing
-            frozen = (name for name in model._entries.whole if name in state and name not in changing)
-            return {name: hash_roughly([state[name]]) for name in frozen} | hash_unsaved(model._module)
+            state, entries = model._module.state_dict(), model._entries
+            skipped = entries.changing.difference(entries.shared if with_sent else ())
+            names = (name for name in entries.whole if name in state and name not in skipped)
+            return {name: hash_roughly([state[name]]) for name in names} | hash_unsaved(model._module)
 
-        return _find_other(hash_all(self), hash_all(other)) if self._entries == other._entries else None
+        return _find_differing_name(hash_all(self), hash_all(other)) if self._entries == other._entries else None
 
     def _unshare(self, *, with_frozen: bool = False) -> None:
         """Take a copy of a shared module, before it is changed or handed out."""
@@ -981,5 +983,5 @@ class TorchModel:
             found.require_spec(self._spec, f"{self!r}: {what}")
 
 
-def _find_other(hashes: Mapping[str, str | None], others: Mapping[str, str | None]) -> str | None:
-    return next((name for name, own in hashes.items() if own and others.get(name) not in (own, None)), None)
+def _find_differing_name(hashes: Mapping[str, str | None], others: Mapping[str, str | None]) -> str | None:
+    return min((name for name, own in hashes.items() if own and others.get(name) not in (own, None)), default=None)

@@ -479,15 +479,16 @@ class _Builder:
         if self._source.identity is not None and self._declared.load != "fresh":
             first = self._instance.node.cache.offer(self._declared.name, self._source.identity, value, self._source)
             if type(first) is type(value) and not self._source.restore:  # each node may have its own file
-                self._compare_constants(value, first)
+                self._compare_weights(value, first)
         return value
 
-    def _compare_constants(self, value: Any, first: Any) -> None:
-        if hasattr(value, "_find_other_constant") and (name := value._find_other_constant(first)):
+    def _compare_weights(self, value: Any, first: Any) -> None:
+        with_sent = getattr(self._instance.role, "_starts_from_own_model", False)
+        if hasattr(value, "_find_difference") and (name := value._find_difference(first, with_sent=with_sent)):
             warn_once(
-                f"{self._declared.name}: each role builds it with other values of {name!r}, which is neither trained "
-                "nor sent. Unless that is intended, create the random generator inside the constructor with a fixed "
-                "seed, or give a module instead of its class or function."
+                f"{self._declared.name}: each role builds it with other values of {name!r}, and no server replaces "
+                "them. Unless that is intended or they are uninitialized, create the random generator inside the "
+                "constructor with a fixed seed, or give a module instead of its class or function."
             )
 
     def _decoded(self, option: Any) -> Any:

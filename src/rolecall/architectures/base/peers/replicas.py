@@ -107,6 +107,7 @@ class Replica(RoundHooks, Worker):
     _bad_gradients = 0  # in a row
     _has_trained = False
     _subclasses_share_needs = True
+    _starts_from_own_model = True
 
     rounds: int = with_default(options.ROUNDS, 100)
     local_steps: int = with_default(options.LOCAL_STEPS, 1)

@@ -31,7 +31,7 @@ class Push(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         loss, metrics: the means over the samples.
         seconds: how long the job took on the worker. The worker sets this and the following fields.
         version: the version of the model that the worker pulled last.
-        encoded: with an upload codec, the trained tensors of `values`, until the server has decoded them.
+        encoded: with codecs, the trained tensors of `values`, until the server has decoded them.
         is_relative: whether `encoded` is the difference from the pulled model.
     """
 
@@ -52,7 +52,7 @@ class ServerLink(CodecRole):
     _offered: tuple[int, PulledModel] | None = None
 
     @property
-    def _encodes_changes(self) -> bool:
+    def _encodes_model_pushes(self) -> bool:
         """Whether a model is pushed as its change, which also keeps a download's rounding out of the server's model."""
         return self.upload_codec is not None or not isinstance(self._download, Lossless | Uncompressed)
 

@@ -267,8 +267,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
     def _needs_reference(self) -> bool:
         if self.upload_codec is not None or (self.receives == "model" and has_transforms(self, "on_server")):
             return True
-        # A subclass may receive models, whatever its base declares.
-        return self._encodes_changes and (self.receives == "model" or has_own_hook(type(self), "on_update"))
+        is_undeclared = has_own_hook(type(self), "on_update") and not has_own_hook(type(self), "receives")
+        return self._encodes_model_pushes and (self.receives == "model" or is_undeclared)
 
     def _choose_reference(self, worker: rc.RoleId, job: Job) -> Tensors | None:
         """Return the exact model that an encoded difference from this job is added to; None if the push is whole."""

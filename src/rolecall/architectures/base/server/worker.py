@@ -179,7 +179,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
 
     async def _transform_push(self, push: Push, job: Job, start: Tensors) -> Push:
         """Return a push after the transforms, and with the parts of the model, which they and a codec need."""
-        is_encoded = self._encodes_changes if self.pushes == "model" else self.upload_codec is not None
+        is_encoded = self._encodes_model_pushes if self.pushes == "model" else self.upload_codec is not None
         if not push.values or not (is_encoded or has_transforms(self, "on_client")):
             return push
         values = await transform_change(
@@ -207,7 +207,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
         return start if job.pull else None
 
     async def _encode_push(self, push: Push, job: Job, to: str, pulled: Tensors | None = None) -> Push:
-        if not push.values or (self.upload_codec is None and (pulled is None or not self._encodes_changes)):
+        if not push.values or (self.upload_codec is None and (pulled is None or not self._encodes_model_pushes)):
             return push
         states, rng = self.training.codecs, self.rng(f"upload {to}", job.clock)
         encoded, state = await merging(
