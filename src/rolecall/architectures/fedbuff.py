@@ -124,7 +124,7 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
                 return buffer.optimizer
             total = (combined.only("trained") - params.only("trained")) * count
             statistics = combined.only("statistics", "counter")
-        if statistics and count < size:  # else a single client could decide those of the final model
+        if statistics and count < size and self.version:  # else one client could decide those of the final model
             statistics = blend_statistics(params, statistics, size / count - 1)
         moved = await merging(self, params, _step, params, total, statistics, self.server_lr / size)
         samples = sum(update.samples for update in buffer.updates)

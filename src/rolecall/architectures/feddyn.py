@@ -132,11 +132,11 @@ class DynamicCoordinator(Coordinator):
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
         mean, last, round = await super().merged(sent, params), self.changes.last, self.state.round + 1
-        asked = self.confirming.only(self._drop_departed([*self._replied]))
-        asked = asked.within(quorum=0, deadline_s=self.deadline_s, late="ignore")  # a slow client confirms later
+        asked = self.confirming.only(self._drop_departed([*self._replied])).within(quorum=0, deadline_s=self.deadline_s)
         agree = await asked.call_each(lambda who: ConfirmingClient.confirm_change.bind(round, last.get(who, 0)))
         if not all(agree.values()):  # a lost sum cannot be subtracted, since the server knows only the total
-            self.logger.warning("round %d: a client has lost its sum of changes, so all sums begin again", round)
+            text = "round %d: a client has lost its sum of changes or missed a confirmation, so all sums begin again"
+            self.logger.warning(text, round)
             self.changes = Changes(clients=self.changes.clients)
             return mean
         last.update(dict.fromkeys(self._replied, round))

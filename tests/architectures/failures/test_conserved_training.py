@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+
 import pytest
 import torch
 from torch import nn
@@ -27,11 +29,14 @@ def run(builder, round, add_fault, policy=None, **options):
     return rc.simulate(main, seed=1, threads="inline")
 
 
-def test_feddyn_keeps_its_sums_if_a_confirmation_is_late(caplog):
-    options = {"rounds": 3, "devices": [1, 1, 0.8, 0.7, 1], "deadline_s": 1.0}
-    paused = run(feddyn, 1, lambda at: at.pause("client2", for_s=1.7), **options)
-    assert paused.final.allclose(run(feddyn, 1, lambda at: None, **options).final)
-    assert "lost its sum" not in caplog.text
+@pytest.mark.parametrize("fault", ["pause", "isolate"])
+def test_the_sums_of_feddyn_agree_after_a_late_confirmation(fault, caplog):
+    options = {"rounds": 7, "devices": [1, 1, 0.8, 0.7, 1], "deadline_s": 1.0}
+    states = run(feddyn, 1, lambda at: getattr(at, fault)("client2", for_s=1.7), **options).states
+    sums = [state.own_sum.total for role, state in states.items() if role.endswith("trainer")]
+    total = sum(value.item() for each in sums for name, value in each.items() if name.endswith("bias"))
+    assert total == pytest.approx(states["server/coordinator"].changes.total["bias"].item())
+    assert "missed a confirmation" in caplog.text
 
 
 @pytest.mark.parametrize(("secure", "policy"), [("secagg", None), ("secagg", "rerun"), (None, None)])
@@ -39,3 +44,12 @@ def test_a_peer_that_skips_ahead_with_its_initial_model_warns(secure, policy, ca
     options = {"rounds": 14, "devices": [1], "deadline_s": 3.0, "secure": secure}
     run(dpsgd, 5, lambda at: at.crash("node2", how="reset", for_s=0.3), policy, **options)
     assert ("with its initial model" in caplog.text) == (secure is not None and policy is None)
+
+
+@pytest.mark.parametrize("name", ["allreduce", "wagma", "rna", "dedloc", "moshpit", "gossip_pga", "selsync", "ps"])
+def test_a_mask_of_the_smallest_float_does_not_overflow(name):
+    net = nn.Linear(1, 1)
+    net.register_buffer("mask", torch.tensor([0, 1, torch.finfo(torch.float32).min]))
+    builder = import_module(f"rolecall.architectures.{name}")
+    app = builder.app(TorchModel(net, loss="mse"), [DATA] * 4, rounds=12, lr=0.01, seed=0)
+    torch.testing.assert_close(rc.run_sync(app, engine="sim").final.torch()["mask"], net.mask)

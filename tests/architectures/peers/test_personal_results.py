@@ -80,15 +80,27 @@ def test_resuming_a_finished_run_of_adpsgd_leaves_its_model(tmp_path):
     assert rc.run_sync(build(adpsgd, 7), engine="sim", resume=tmp_path).final == first.final
 
 
-def test_adpsgd_resumes_with_personal_statistics_and_sends_none_to_its_aggregator(tmp_path, caplog):
+@pytest.mark.parametrize("devices", [None, [0.3, 1, 1, 1]])
+def test_adpsgd_resumes_with_personal_statistics_and_sends_none_to_its_aggregator(devices, tmp_path, caplog):
     def run(rounds, **options):
         net = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.BatchNorm1d(8), nn.Linear(8, 2))
         for parameter in net.parameters():
             nn.init.constant_(parameter, 0.1)
-        return rc.run_sync(build(adpsgd, rounds, net), engine="sim", **options)
+        return rc.run_sync(build(adpsgd, rounds, net, devices=devices), engine="sim", **options)
 
     run(5, checkpoints=tmp_path)
     history = run(8, resume=tmp_path)
     assert not caplog.text and history.final["2.running_mean"].any()
     held = msgspec.structs.astuple(history.states["node1/aggregator"])
     assert not any("2." in name for each in held if isinstance(each, rc.Tensors) for name in each)
+
+
+def test_a_worker_that_has_lost_the_center_is_not_the_result():
+    async def main():
+        async with rc.simulation(build(easgd, 40, devices=[1], test_every=4), heartbeat_timeout_s=2) as sim:
+            await sim.until(lambda: any(each.values.get("round", 0) >= 4 for each in sim.metrics))
+            sim.at(sim.time_s + 0.003).isolate("node1")
+            return await sim.finished()
+
+    history = rc.simulate(main, seed=0)
+    assert history.final == history.models["node2/worker"] != history.models["node1/worker"]

@@ -406,10 +406,12 @@ def test_the_rounding_of_downloads_stays_out_of_the_servers_model(name):
     np.testing.assert_allclose(final(0.2, None), final(0.2, "lossless"), atol=1e-12)
 
 
-@pytest.mark.parametrize("rule", [None, Median()])
-def test_a_short_last_buffer_moves_the_statistics_as_little_as_the_weights(rule):
-    def change(buffer_size):
-        options = {"buffer_size": buffer_size, "rounds": 1, "rule": rule, "test": FLOAT32[2], "devices": None}
-        return run("fedbuff", normalized(), FLOAT32[1:4], **options).final["1.running_mean"]  # from zeros
-
-    np.testing.assert_allclose(change(12), change(3) / 4, rtol=1e-5)
+@pytest.mark.parametrize("rule", [None, WeightedMean("equal")])
+@pytest.mark.parametrize(("buffer_size", "weights"), [(2, [0.25, 0.25, 0.5]), (12, [1 / 3] * 3)])
+def test_a_short_last_buffer_moves_trained_statistics_as_little_as_the_weights(buffer_size, weights, rule):
+    model, data = normalized(), FLOAT32[1:4]
+    speeds = [len(each) * factor for each, factor in zip(data, (1, 0.9, 0.8), strict=True)]  # each pushes once
+    options = {"rounds": 1, "batch_size": 99, "test": data[0], "devices": speeds, "rule": rule}
+    final, first = run("fedbuff", model, data, buffer_size=buffer_size, **options).final, model.parameters()
+    means = [0.1 * (each.x @ first["0.weight"].T + first["0.bias"]).mean(0) for each in data]
+    np.testing.assert_allclose(final["1.running_mean"], np.average(means, axis=0, weights=weights), atol=1e-6)

@@ -146,7 +146,9 @@ class Checkpointer:
         if checkpoints.frozen and holder in self._places.roles.get(holder.home, ()):
             wholes, _ = await self._call(Agent.whole_model, holder, nodes=[holder.home])
             if (whole := wholes.get(holder.home)) is not None:
-                await anyio.to_thread.run_sync(require_same_frozen, checkpoints.frozen, whole, holder)
+                held = HeldModel.among(states, holder)
+                frozen = checkpoints.frozen if held is None else held.drop_personal(checkpoints.frozen)
+                await anyio.to_thread.run_sync(require_same_frozen, frozen, whole, holder)
         if resumed.criterion != self._criterion and not self._is_ranked_anew:
             await anyio.to_thread.run_sync(self._rescore, holder, None if self._is_asynchronous else states[holder])
 

@@ -61,6 +61,12 @@ class HeldModel(msgspec.Struct, frozen=True):
         params = params_of(states.get(role))
         return None if params is None else cls(params, find_memory(states, role))
 
+    def drop_personal(self, checksums: Mapping[str, int]) -> dict[str, int]:
+        """Return checksums without those of personal buffers, which pass for frozen until the role has trained."""
+        from rolecall.learn.model import LOCAL  # numpy is slow to import
+
+        return {name: crc for name, crc in checksums.items() if LOCAL + name not in (self.memory or ())}
+
     def drop_optimizer_state(self) -> HeldModel:
         """Return the model with only the personal layers in its memory."""
         return HeldModel(self.params, _select_personal(self.memory)) if self.memory else self

@@ -132,9 +132,12 @@ class PrivateAgent(SiteAgent):
     async def set_up(self) -> dict[str, list[DataLayout]]:
         """Set the roles up, and compare their frozen weights with those of their snapshots."""
         layouts = await super().set_up()
-        for role, state in self._states.declared(with_failed=False).items():
+        states = {role: state.value for role, state in self._states.declared(with_failed=False).items()}
+        for role, state in states.items():
             if self._instance(role).was_saved:
-                await self._check_layers(role, state.value)
+                await self._check_layers(role, state)
+            if role in self._frozen and (held := HeldModel.among(states, role)) is not None:
+                self._frozen[role] = held.drop_personal(self._frozen[role])
             if self._frozen.get(role) and (whole := await self._states.whole_model(role, None)) is not None:
                 now = await anyio.to_thread.run_sync(compute_checksums, whole, self._frozen[role])
                 if names := find_differences(self._frozen[role], now):

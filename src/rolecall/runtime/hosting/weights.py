@@ -138,7 +138,7 @@ def hash_unsaved(module: Any) -> dict[str, str | None]:
         for name, value in (*layer.named_buffers(recurse=False), *vars(layer).items()):
             key = f"{prefix}.{name}".lstrip(".")
             is_derived = not saved.keys().isdisjoint((key, f"{key}_orig", f"{key}_v"))  # by pruning or `weight_norm`
-            if name not in builtin and name != "_example_input_array" and not is_derived:  # Lightning's
+            if name not in builtin and not is_derived and not name.endswith("example_input_array"):  # Lightning
                 arrays = (each for each in find_weights(value) if id(each) not in known)
                 constants = (each for each in arrays if not any(getattr(each, flag, False) for flag in _NOT_CONSTANT))
                 hashes[key] = hash_roughly(constants)

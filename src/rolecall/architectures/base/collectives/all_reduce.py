@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import operator
 from abc import abstractmethod
 from collections.abc import Sequence
 from typing import Any
@@ -188,7 +187,7 @@ class AllReduceAggregator(rc.Role):
 
     async def added(self, mine: Vector, theirs: Vector) -> Vector:
         """Return the sum of two chunks."""
-        return await merging(self, mine, operator.add, mine, theirs)
+        return await merging(self, mine, _add, mine, theirs)
 
 
 def check_weight(who: rc.RoleId, step: int, weight: float) -> None:
@@ -203,18 +202,32 @@ def vector_of(model: Tensors) -> Vector:
     return vector.astype(np.result_type(vector, np.float32), copy=False)
 
 
+def _add(mine: Vector, theirs: Vector) -> Vector:
+    with np.errstate(over="ignore"):  # see `_keep_masks`
+        return mine + theirs
+
+
+def _keep_masks(mine: Tensors, mean: Tensors) -> Tensors:
+    """Return a mean with the member's own value for buffers whose sum has overflowed, such as a mask of -3.4e38."""
+    if (buffers := mean.only("statistics")).isfinite():
+        return mean
+    own = mine.only("statistics").flat
+    return mean.replace(buffers.like(np.where(np.isinf(buffers.flat) & (np.abs(own) > 1e30), own, buffers.flat)))
+
+
 def _append_weight(model: Tensors, weight: float) -> Vector:
     """Return the weighted vector with the weight as its last value, so that one sum adds up both."""
     vector = vector_of(model)
     weighted = np.empty(vector.size + 1, vector.dtype)
-    np.multiply(vector, weight, out=weighted[:-1])
+    with np.errstate(over="ignore"):
+        np.multiply(vector, weight, out=weighted[:-1])
     weighted[-1] = weight
     return weighted
 
 
 def mean_of(model: Tensors, total: Vector, count: float) -> Tensors:
     """Return a model with the mean in it, given the sum of the vectors of so many."""
-    return model.replace(model.only("trained", "statistics").like(total / count))
+    return _keep_masks(model, model.replace(model.only("trained", "statistics").like(total / count)))
 
 
 def _view_averaged(model: Tensors) -> Vector | None:
@@ -238,4 +251,4 @@ def _mean_of_chunks(model: Tensors, chunks: Sequence[Vector], count: int) -> Ten
         np.divide(chunk, count, out=mean[start : start + chunk.size])
         start += chunk.size
     buffers = [(dtype, mean.data if dtype == mean.dtype.name else raw) for dtype, raw in model.buffers()]
-    return Tensors.from_buffers(model.spec, buffers)
+    return _keep_masks(model, Tensors.from_buffers(model.spec, buffers))

@@ -110,7 +110,7 @@ class RejoiningReplica(Replica):
         if not absences.has_waited:
             await wait_for_restarts(self, self._is_alone)
         absences.has_waited = self._is_alone()
-        self.state.is_cut_off = bool(absences.missing) and self._count_reachable() < len(absences.missing)
+        self.state.is_cut_off = bool(absences.missing) and self._count_reachable() < max(2, len(absences.missing))
         while absences.ahead:
             source = max(absences.ahead, key=absences.ahead.__getitem__)
             finished = absences.ahead.pop(source)
