@@ -512,7 +512,7 @@ class Checkpointer:
             criterion=self._criterion,
             job=self._run.job,
         )
-        held = HeldModel.among(states, holder)
+        held = None if holder is None else HeldModel.among(states, holder)
         return _Taken(checkpoint, metrics, model, best_model, holder, counters, held)
 
     def _is_driven(self, role: RoleId) -> bool:
