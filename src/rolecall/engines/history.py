@@ -22,7 +22,7 @@ from rolecall.core.records import Metric, Record, RoleFailure
 from rolecall.core.scores import SCORED_METRICS, average_metric, group_of, rank_group, suggest_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
-from rolecall.engines.node.models import find_memory, own_model
+from rolecall.engines.node.models import own_model
 
 if TYPE_CHECKING:
     from rolecall.learn import Preprocessing
@@ -83,14 +83,11 @@ class History(msgspec.Struct, kw_only=True):
 
         Clients of a server have one if they keep personal layers: the final model combined with these layers.
         """
-        nodes: dict[str, dict[RoleId, Any]] = {}
-        for role, state in self.states.items():
-            nodes.setdefault(RoleId(role).home, {})[RoleId(role)] = state
-        memories = {role: find_memory(states, role) for states in nodes.values() for role in states}
-        found = {
-            role: own_model(state, memories[RoleId(role)], self.final, self.tied_names)
-            for role, state in self.states.items()
-        }
+        states = {RoleId(role): state for role, state in self.states.items()}
+        nodes: dict[str, dict[RoleId, Any]] = {}  # so that no role searches the states of all others
+        for role, state in states.items():
+            nodes.setdefault(role.home, {})[role] = state
+        found = {role: own_model(nodes[role.home], role, self.final, self.tied_names) for role in states}
         return {role: model for role, model in found.items() if model is not None}
 
     @property

@@ -117,14 +117,16 @@ def whole_model(held: HeldModel, elements: Iterable[Any]) -> Tensors | None:
     return None
 
 
-def own_model(state: Any, memory: Tensors | None, final: Tensors | None, ties: Mapping[str, str]) -> Tensors | None:
+def own_model(
+    states: Mapping[RoleId, Any], role: RoleId, final: Tensors | None, ties: Mapping[str, str]
+) -> Tensors | None:
     """Return the model of a role: `final` with its parameters and its personal layers; None without either."""
     from rolecall.learn.model import personal  # numpy is slow to import
 
-    params: Tensors | None = _field(state, "params", Tensors)
+    params: Tensors | None = _field(states[role], "params", Tensors)
     if final is None:
         return params
-    own = personal(Tensors({}) if params is None else params, memory)
+    own = personal(Tensors({}) if params is None else params, find_memory(states, role))
     if params is None and not own:
         return None
     return final | with_tied_names(own, ties) if params is None or params.keys() < final.keys() else own

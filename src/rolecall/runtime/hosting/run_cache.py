@@ -134,7 +134,9 @@ class RunCache:
         template = templates.get(key())
         if template is None:
             templates[key()] = _Template(value, keep_alive)
-        elif value is not template.first and value.share_with(template.value):
+        elif value is template.first:
+            return None
+        elif value.share_with(template.value):
             template.is_verified = True
         elif not template.is_compared:
             template.is_compared = True
