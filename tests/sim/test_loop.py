@@ -7,6 +7,7 @@ import itertools
 import random
 import signal
 import socket
+import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -292,6 +293,49 @@ def test_thousands_of_tasks_are_each_cancelled_when_they_leave_a_shield() -> Non
 
     rc.simulate(main)
     assert not late
+
+
+def test_cancelling_tasks_that_end_one_by_one_takes_linear_work() -> None:
+    async def finish(number: int) -> None:
+        try:
+            await anyio.sleep_forever()
+        finally:
+            with anyio.CancelScope(shield=True):  # as a caller waits for its handler
+                await anyio.sleep(1 + number)
+
+    def count_calls(number_of_tasks: int) -> int:
+        calls = itertools.count()
+
+        async def main() -> None:
+            before = sys.getprofile()
+            sys.setprofile(lambda *_: next(calls))
+            try:
+                with anyio.move_on_after(1):
+                    async with anyio.create_task_group() as tasks:
+                        for number in range(number_of_tasks):
+                            tasks.start_soon(finish, number)
+            finally:
+                sys.setprofile(before)
+
+        rc.simulate(main)
+        return next(calls)
+
+    assert count_calls(400) < 4.2 * count_calls(100)
+
+
+def test_task_that_is_started_after_a_shield_is_cancelled_with_its_group() -> None:
+    async def hand_over(tasks) -> None:
+        with anyio.CancelScope(shield=True):
+            await anyio.sleep(2)
+        tasks.start_soon(anyio.sleep, 100)
+
+    async def main() -> float:
+        with anyio.move_on_after(1):
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(hand_over, tasks)
+        return anyio.current_time()
+
+    assert rc.simulate(main) == 2
 
 
 def test_a_task_that_ignores_every_cancellation_is_noticed() -> None:

@@ -124,6 +124,22 @@ def run_inline(function: Callable[[], T]) -> T:
             del threadlocals.current_cancel_scope
 
 
+def _list_up_to_cancelled(scope: Any) -> list[Any]:
+    """Return a scope and those around it, up to the one whose cancellation reaches it; nothing if none does."""
+    scopes = []
+    while scope is not None:
+        scopes.append(scope)
+        if scope._cancel_called:
+            return scopes
+        scope = None if scope._shield else scope._parent_scope
+    return []
+
+
+def _restart_if_needed(task: asyncio.Task[Any], scopes: list[Any], restart: Callable[[], None]) -> None:
+    if not task.done() or any(not started.done() for scope in scopes for started in scope._tasks):
+        restart()
+
+
 def patch_anyio(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
     """Make cancel scopes hash by serial number and run worker threads inline, on loops of the class `virtual` only.
 
@@ -168,6 +184,15 @@ def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
                         self._is_paused = True
                         loop.call_later(0.001 * 1.2**self._pauses, self._end_pause)
             return is_left
+
+        def _restart_cancellation_in_parent(self) -> None:
+            # anyio visits all tasks of a cancelled scope whenever one leaves a shield. In virtual time they leave one
+            # by one, which would be quadratic; most end in the same step, and then there is nothing to cancel.
+            restart, loop = super()._restart_cancellation_in_parent, asyncio._get_running_loop()
+            if self._active or not isinstance(loop, virtual):
+                restart()
+            elif scopes := _list_up_to_cancelled(self._parent_scope):
+                cast(Any, loop).call_soon(_restart_if_needed, self._host_task, scopes, restart)
 
         def _end_pause(self) -> None:
             self._is_paused, self._pauses = False, self._pauses + 1
