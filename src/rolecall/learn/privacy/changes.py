@@ -9,6 +9,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import Part, Spec
 from rolecall.core.tensors import Tensors
 
@@ -73,6 +74,11 @@ def apply_change(params: Tensors, change: npt.NDArray[np.float64], parts: tuple[
 def apply_noisy_change(params: Tensors, change: npt.NDArray[np.float64]) -> Tensors:
     """Like `apply_change` from `freeze_buffers(params)`; a variance that would not be positive keeps its value."""
     moved = apply_change(freeze_buffers(params), change).of_spec(params.spec, "the model")
+    if any(entry.dtype in ("float16", "bfloat16") for entry in params.spec):
+        kept = compute_change(moved, freeze_buffers(params))
+        if np.linalg.norm(kept - change) > np.linalg.norm(change) / 2:
+            problem = "rounding to the model's half precision loses much of a private update, whose epsilon is spent"
+            warn_once(f'privacy: {problem}. Keep the weights in float32, with autocast="bfloat16", or raise clip.')
     names = {name: name for name in find_running_statistics(params.spec) if name in params}
     before, after = params.select(names), moved.select(names)
     return moved.replace(after.like(np.where(after.flat > 0, after.flat, before.flat)))
