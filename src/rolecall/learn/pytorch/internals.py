@@ -80,7 +80,9 @@ def has_step_hooks(optimizer: object) -> bool:
     """Return whether an optimizer of torch has hooks of its own."""
     if not isinstance(optimizer, torch.optim.Optimizer):
         return False
-    return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+    return any(
+        getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post")
+    )  # a wrapper has none
 
 
 def has_gradient_hooks(parameter: torch.Tensor) -> bool:

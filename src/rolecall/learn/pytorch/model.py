@@ -558,6 +558,7 @@ class TorchModel:
         from rolecall.learn.pytorch.functions import trained_by
         from rolecall.learn.pytorch.layout import pool_channels_last
         from rolecall.learn.pytorch.loaders import make_loader, warn_of_other_epochs
+        from rolecall.learn.pytorch.opacus_noise import warn_of_repeated_samples
 
         first = steps.start if isinstance(steps, range) else 0
         batches = self._batching.epochs(data, self._number_batches(steps), context.batch_size, seed)
@@ -570,6 +571,8 @@ class TorchModel:
                 found = trained_by(function, lent, loader, context, steering)
             if self._train is not None and context.client and not isinstance(steps, int):  # only runs count samples
                 warn_of_other_epochs(loader, context.epochs, steering.steps)
+            if steering.has_noise and not callable(batches):
+                warn_of_repeated_samples(batches)
             steering.finish()
             if self._train is not None and isinstance(steps, range) and steering.has_state:
                 problem = "a round is a few steps here, after which the optimizer that train= makes loses its state"

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import filterfalse
 from typing import Any
 
+import numpy as np
 import torch
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
+from rolecall.learn.data.dataset import Indices
 from rolecall.learn.pytorch.internals import list_hook_tables, tree_leaves
 
 _WRAPPER_FRAMES = 12
@@ -21,6 +24,23 @@ _WRAPPER_FRAMES = 12
 def is_opacus_optimizer(optimizer: object) -> bool:
     """Return whether this is a `DPOptimizer`, whose step overwrites `.grad` and then steps an inner optimizer."""
     return hasattr(optimizer, "original_optimizer") and hasattr(optimizer, "noise_multiplier")
+
+
+@contextmanager
+def after_noise(optimizer: Any, function: Callable[[], None]) -> Iterator[None]:
+    """Have a `DPOptimizer` call a function when it has written `.grad`, after the hook of its accountant."""
+
+    def hook(stepping: Any) -> None:
+        if own is not None:
+            own(stepping)
+        function()
+
+    own = optimizer.step_hook
+    optimizer.attach_step_hook(hook)
+    try:
+        yield
+    finally:
+        optimizer.attach_step_hook(own)
 
 
 def require_plain_gradients(optimizers: object) -> None:
@@ -62,19 +82,29 @@ def warn_of_seeded_noise(optimizer: object) -> None:
         )
 
 
-def check_calling_optimizer(inner: torch.optim.Optimizer) -> None:
-    """Do the same during the step of an optimizer that Opacus may have wrapped.
+def warn_of_repeated_samples(batches: Sequence[Indices]) -> None:
+    """Warn if a loader with these batches has a sample more than once: Opacus takes the copies for other samples."""
+    samples = np.concatenate(batches)
+    if len(np.unique(samples)) < len(samples):
+        warn_once(
+            "Opacus's epsilon may be too small: the steps of a round reach into another epoch, so its loader has some "
+            "samples more than once, and Opacus counts each copy as another sample. Give epochs=, not local_steps=."
+        )
+
+
+def find_calling_optimizer(inner: torch.optim.Optimizer) -> object | None:
+    """Return Opacus's wrapper of an optimizer that is making a step, if it has one.
 
     The hooks of torch see only the inner optimizer, which has no reference to its wrapper. So that is found among the
     callers.
     """
     if not any(hasattr(parameter, "summed_grad") for parameter in inner.param_groups[0]["params"]):
-        return
+        return None
     frame = inspect.currentframe()
     for _ in range(_WRAPPER_FRAMES):
         if frame is None:
-            return
+            break
         if frame.f_globals.get("__name__", "").startswith("opacus."):
-            warn_of_seeded_noise(frame.f_locals.get("self"))
-            return
+            return frame.f_locals.get("self")
         frame = frame.f_back
+    return None

@@ -29,7 +29,12 @@ from rolecall.learn.pytorch.combined_optimizer import CombinedOptimizer, make_co
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.line_search import AddedLoss
 from rolecall.learn.pytorch.minimizing import Minimization
-from rolecall.learn.pytorch.opacus_noise import check_calling_optimizer, is_opacus_optimizer, warn_of_seeded_noise
+from rolecall.learn.pytorch.opacus_noise import (
+    after_noise,
+    find_calling_optimizer,
+    is_opacus_optimizer,
+    warn_of_seeded_noise,
+)
 from rolecall.learn.pytorch.residence import capture, copy_values
 
 Parameters: TypeAlias = Iterable[nn.Parameter]
@@ -225,10 +230,10 @@ class Stepper:
         for parameter in self._parameters:  # a third of the time of torch's zero_grad
             parameter.grad = None
 
-    def step(self, steering: Steering | None = None) -> None:
-        """Make a step; `steering` acts at that of the inner optimizer, for one that `replaces_gradients`."""
+    def step(self, adjust: Callable[[], None] | None = None) -> None:
+        """Make a step; an optimizer that `replaces_gradients` calls `adjust` once it has replaced them."""
         restore_sparse_gradients(self._optimizer)
-        with nullcontext() if steering is None else steering.of_any_optimizer():
+        with nullcontext() if adjust is None else after_noise(self._optimizer, adjust):
             self._optimizer.step()
 
 
@@ -258,6 +263,8 @@ class Steering:
         """For each parameter, the optimizer that stepped it last, the gradient, and the number of writes to that."""
         self.has_state = False
         """Whether an optimizer that has made a step remembers anything, such as momentum, or has a scheduler."""
+        self.has_noise = False
+        """Whether Opacus has added noise to the steps of a user's function."""
 
     @cached_property
     def foreign(self) -> WeakValueDictionary[int, torch.Tensor]:
@@ -379,7 +386,9 @@ class Steering:
         """
         outer = [covered for _, covered in self._within]
         if not self.steps and all(optimizer is not each for each, _ in self._within):
-            check_calling_optimizer(optimizer)
+            wrapper = find_calling_optimizer(optimizer)
+            warn_of_seeded_noise(wrapper)
+            self.has_noise = bool(getattr(wrapper, "noise_multiplier", 0))
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         for covered in outer:
             parameters = [each for each in parameters if each not in covered]

@@ -31,6 +31,8 @@ class Technique(NamedTuple):
     repairs: InputRepairs = NO_REPAIRS
     channels_last: bool = False
     """Whether convolutions use that memory format; for tests without `autocast`."""
+    weighs_parts: bool = True
+    """Whether the loss of a part is multiplied by its count; Opacus needs the mean, and divides the sum by itself."""
 
     def parts(self, batch: Indices) -> list[Indices]:
         """Return the parts of a step's samples that are computed one after the other, none larger than a batch.

@@ -120,13 +120,20 @@ def train(
     These are of the outputs that training has computed anyway, while the module changed.
     """
     minimization = None if steering is None else steering.minimization
-    if minimization is not None and optimizer.replaces_gradients:
-        warn_of_penalties(minimization.penalizing)
+    if optimizer.replaces_gradients:
+        warn_of_penalties(minimization.penalizing if minimization is not None else ())
+        technique = technique._replace(weighs_parts=False)
     set_training_mode(lent, minimization)
     module, parameters = lent.module, lent.list_parameters()
     reader = BatchReader(data, module, parameters=parameters, for_function=loss.is_function)
     mean, measurement, steps, samples, current = _Mean(), measure(), 0, 0, 0
     is_on_gpu = bool(parameters) and not parameters[0].is_cpu
+
+    def adjust_gradients() -> None:
+        technique.clip(module)
+        if steering is not None:
+            steering.add(parameters)
+
     with closing(_hold_generators(module, batches)) if is_on_gpu else nullcontext(batches) as held:
         for epoch, batch, stream in held:
             stop_if_cancelled()
@@ -136,11 +143,10 @@ def train(
             optimizer.zero_grad()
             mean.add(*_backward(module, reader, batch, loss, stream, technique, minimization, measurement))
             _require_gradients(module, parameters)
-            technique.clip(module)
-            if steering is not None and not optimizer.replaces_gradients:
-                steering.add(parameters)
+            if not optimizer.replaces_gradients:
+                adjust_gradients()
             with stream.drawing() if optimizer.is_custom else nullcontext():
-                optimizer.step(steering if optimizer.replaces_gradients else None)
+                optimizer.step(adjust_gradients if optimizer.replaces_gradients else None)
             steps += 1
     lent.warn_of_new_parameters(parameters)
     return steps, samples, mean.value, measurement.values()
@@ -314,7 +320,7 @@ def _backward_part(
                 given, wanted = technique.repairs.apply(inputs), reader.narrow(targets)
                 total = minimization.add_penalties(value, given, outputs, wanted, share if loss.is_sum else 1.0)
         if total.requires_grad:
-            (total if weight == 1 else total * weight).backward()  # type: ignore[no-untyped-call]
+            (total * weight if weight != 1 and technique.weighs_parts else total).backward()  # type: ignore[no-untyped-call]
     if measurement is not None:
         measurement.add(outputs, targets, loss)
     mean = value.item()

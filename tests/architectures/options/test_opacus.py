@@ -1,0 +1,110 @@
+"""Opacus beside the options of `TorchModel` and of the builders, compared with plain Opacus."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import rolecall as rc
+from rolecall.architectures import diloco, dpsgd, fedavg, fedbuff, fedprox
+from rolecall.core.notices import forget_warnings
+from rolecall.learn import TorchModel
+
+pytestmark = pytest.mark.filterwarnings("ignore:Full backward hook", "ignore:Secure RNG")
+
+X = torch.randn(12, 3, generator=torch.Generator().manual_seed(0))
+DATA = TensorDataset(X, X[:, :1] * 2 + 1)
+
+
+def make_net():
+    from opacus import GradSampleModule
+
+    net = nn.Linear(3, 1)
+    for parameter in net.parameters():
+        nn.init.constant_(parameter, 0.3)
+    return GradSampleModule(net)
+
+
+def make_optimizer(parameters, lr):
+    from opacus.optimizers import DPOptimizer
+
+    return DPOptimizer(torch.optim.SGD(parameters, lr), noise_multiplier=0, max_grad_norm=3.0, expected_batch_size=4)
+
+
+def run(builder, model, **options):
+    return rc.run_sync(builder.app(model, [DATA] * 2, test=DATA, rounds=1, lr=0.1, seed=1, **options), engine="sim")
+
+
+def test_accumulated_batches_make_the_step_of_plain_opacus():
+    net = make_net()
+    optimizer = make_optimizer(net.parameters(), 0.1)
+    for inputs, targets in zip(*(each.split(4) for each in DATA.tensors), strict=True):
+        nn.functional.mse_loss(net(inputs), targets).backward()
+    optimizer.step()
+    found = run(fedavg, TorchModel(make_net, optimizer=make_optimizer, loss="mse", accumulate=3), batch_size=4).final
+    for name, expected in net.named_parameters():
+        assert found[name] == pytest.approx(expected.detach().numpy(), abs=1e-6)
+
+
+def test_clip_norm_acts_after_opacus_and_before_the_proximal_term():
+    net = make_net()
+    optimizer = make_optimizer(net.parameters(), 0.1)
+    for _ in range(3):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(net(X), DATA.tensors[1]).backward()
+        optimizer.pre_step()
+        assert nn.utils.clip_grad_norm_(net.parameters(), 0.5) > 0.5
+        for parameter in net.parameters():
+            parameter.grad += 2.0 * (parameter.detach() - 0.3)
+        optimizer.original_optimizer.step()
+    model = TorchModel(make_net, optimizer=make_optimizer, loss="mse", clip_norm=0.5)
+    found = run(fedprox, model, batch_size=12, epochs=3, mu=2.0).final
+    for name, expected in net.named_parameters():
+        assert found[name] == pytest.approx(expected.detach().numpy(), abs=1e-6)
+
+
+def test_the_accountant_of_an_optimizer_counts_each_step_once():
+    steps = []
+
+    def make_counted(parameters, lr):
+        optimizer = make_optimizer(parameters, lr)
+        optimizer.attach_step_hook(steps.append)
+        return optimizer
+
+    model = TorchModel(make_net, optimizer=make_counted, loss="mse", clip_norm=0.5)
+    model.fit(model.parameters(), DATA, batch_size=4, epochs=2)
+    assert len(steps) == 6
+
+
+def test_stacking_is_refused():
+    with pytest.raises(rc.errors.ConfigError, match="batched=True does not work with DPOptimizer"):
+        TorchModel(make_net, optimizer=make_optimizer, loss="mse", batched=True)
+
+
+def train_privately(net, loader, context):
+    from opacus import PrivacyEngine
+
+    net, optimizer, loader = PrivacyEngine().make_private(
+        module=net,
+        optimizer=torch.optim.SGD(net.parameters(), context.lr),
+        data_loader=loader,
+        noise_multiplier=1.0,
+        max_grad_norm=1.0,
+    )
+    for _ in range(context.epochs):
+        for inputs, targets in loader:
+            optimizer.zero_grad()
+            nn.functional.mse_loss(net(inputs), targets, reduction="sum").backward()
+            optimizer.step()
+
+
+@pytest.mark.parametrize("builder", [fedavg, diloco, dpsgd, fedbuff])
+@pytest.mark.parametrize(
+    ("length", "is_repeated"), [({"local_steps": 3}, False), ({"local_steps": 7}, True), ({"epochs": 3}, False)]
+)
+def test_a_loader_that_repeats_samples_warns_of_the_epsilon(builder, length, is_repeated, caplog):
+    forget_warnings()
+    run(builder, TorchModel(nn.Linear(3, 1), train=train_privately, loss="mse"), batch_size=4, **length)
+    assert caplog.text.count("Opacus's epsilon may be too small") == is_repeated
