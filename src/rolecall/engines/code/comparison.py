@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from rolecall.core.errors import list_some
 from rolecall.engines.code.sources import hash_modules
 
 _NAMED: Final = 5
@@ -45,6 +46,5 @@ def compare_package(package: str, expected: dict[str, str]) -> str | None:
 
 
 def _name_modules(names: list[str]) -> str:
-    more = f" and {len(names) - _NAMED:,} more" if len(names) > _NAMED else ""
-    listed = ", ".join(map(repr, names[:_NAMED]))
-    return f"module {listed} is" if len(names) == 1 else f"modules {listed}{more} are"
+    listed = list_some([*map(repr, names)], _NAMED)
+    return f"module {listed} is" if len(names) == 1 else f"modules {listed} are"
