@@ -191,6 +191,12 @@ class _GradientKeeper(torch.optim.Optimizer):
     def __init__(self, parameters: list[nn.Parameter]) -> None:
         super().__init__(parameters, {"lr": 0.0})
         self.gradients: list[torch.Tensor | None] = [None] * len(parameters)
+        self._given = dict(self.param_groups[0])
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether a setting has been assigned; by identity, since a multiple of the rate is 0 again."""
+        return any(value is not self._given.get(name) for name, value in self.param_groups[0].items())
 
     def step(self, closure: Any = None) -> Any:
         loss = closure()
@@ -229,6 +235,9 @@ def compute_gradients(
     if compute_checksums(trained) != before:
         problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"
         raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)
+    if keeper.is_changed:
+        problem = f"a step or hook of {name} changes its optimizer, which has no effect where gradients are exchanged"
+        warn_once(f"{problem}. Return a scheduler from configure_optimizers, or give optimizer= and a function as lr=.")
     if callback := _find_finetuning(module):
         problem = f"{name}'s {callback} cannot add layers to the optimizer, since this architecture exchanges gradients"
         warn_once(f"{problem}. Use one whose clients train for epochs, such as fedavg.")
@@ -237,7 +246,7 @@ def compute_gradients(
     return measured.get("loss")
 
 
-def step_own_optimizer(module: Any, lr: float, memory: Tensors | None) -> Tensors:
+def step_own_optimizer(module: Any, technique: Technique, lr: float, memory: Tensors | None) -> Tensors:
     """Make a step of the module's optimizer and schedulers along its gradients; return their state."""
     optimization = Optimization(module, None, lr, keep=True, memory=memory, by_steps=True)
     with _quietly():
@@ -253,6 +262,7 @@ def step_own_optimizer(module: Any, lr: float, memory: Tensors | None) -> Tensor
     optimization.note_rate(trainer)
     for optimizer in trainer.optimizers:
         require_plain_steps(optimizer)
+        technique.clip(each for group in optimizer.param_groups for each in group["params"])  # as Lightning does
         Stepper(optimizer, module).step()
     for config in trainer.lr_scheduler_configs:
         if config.reduce_on_plateau:

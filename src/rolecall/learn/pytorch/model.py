@@ -180,7 +180,7 @@ class TorchModel:
             logger.warning("TorchModel: %s. Leave it out, or name the optimizer with optimizer=.", problem)
         if optimizer is not None or option:
             self._has_own_optimizer = False
-        self._has_chosen_optimizer = optimizer is not None or bool(momentum) or self._has_own_optimizer
+        self._has_chosen_optimizer = optimizer is not None or momentum is not None or self._has_own_optimizer
         self._weight_decay = weight_decay
         self._device = checked_device(device, self._module)
         self._module.cpu()
@@ -697,10 +697,10 @@ class TorchModel:
         device = choose_optimizer_device(self._device)
         with self._copies.borrowed(params, device, reuse=not self._has_own_optimizer) as module:
             training.put_gradients(module, gradient.values)
-            self._technique.clip(module)
             if self._has_own_optimizer:
-                state = lightning.step_own_optimizer(module, lr, memory)
+                state = lightning.step_own_optimizer(module, self._technique, lr, memory)
             else:
+                self._technique.clip(module.parameters())
                 optimizer = self._optimizer([*module.parameters()], lr)
                 resumed = Resumed(optimizer, memory)
                 Stepper(optimizer, module).step()

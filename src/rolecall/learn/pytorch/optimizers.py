@@ -294,8 +294,11 @@ class Steering:
         if self.minimization is not None:
             self.minimization.finish()
 
-    def add(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Add to the gradients of these parameters, with which a step is about to be made."""
+    def add(self, parameters: Iterable[torch.Tensor], counted: set[str] | None = None) -> None:
+        """Add to the gradients of these parameters, with which a step is about to be made.
+
+        `counted` collects their names over the calls of one step's closure.
+        """
         stepped: dict[str, Any] = {}
         for parameter in parameters:
             if (name := self._names.get(parameter)) is None:
@@ -304,10 +307,16 @@ class Steering:
                 stepped[name] = parameter
         if all(parameter.grad is None for parameter in stepped.values()):
             return
-        for name in stepped:
+        for name in stepped.keys() - counted if counted else stepped:
             self._made[name] += 1
         if self.changes_gradients:
             self._change_gradients(stepped)
+        if counted is not None:
+            counted.update(stepped)
+        else:
+            self._number_next_step()
+
+    def _number_next_step(self) -> None:
         if self.minimization is not None:
             self.minimization.context.step = self.steps
 
@@ -402,7 +411,7 @@ class Steering:
         if closure is None:
             self._add_once(optimizer, parameters)
             return None
-        add = partial(self._add_once, optimizer, parameters)
+        add = partial(self._add_once, optimizer, parameters, set())
         added = AddedLoss(parameters, add) if self._needs_added_loss(optimizer) else None
 
         def steered() -> Any:
@@ -427,7 +436,9 @@ class Steering:
             return False
         return bool(self._added or (self.minimization and self.minimization.adds_terms))
 
-    def _add_once(self, optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
+    def _add_once(
+        self, optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor], counted: set[str] | None = None
+    ) -> None:
         """Add to the gradients, except to those that another optimizer has just made its step with."""
 
         def is_reused(parameter: torch.Tensor) -> bool:
@@ -436,7 +447,7 @@ class Steering:
             other, gradient, writes = self._last[parameter]
             return other is not optimizer and gradient() is parameter.grad and count_writes(parameter.grad) == writes
 
-        self.add([each for each in parameters if not is_reused(each)] if self._last else parameters)
+        self.add([each for each in parameters if not is_reused(each)] if self._last else parameters, counted)
         restore_sparse_gradients(optimizer)
         if self.is_needed:
             own = (each for each in parameters if each in self._names)
@@ -445,6 +456,7 @@ class Steering:
     def after(self) -> None:
         """Know that a step is over."""
         optimizer = self._within.pop()[0]
+        self._number_next_step()
         self.has_state = self.has_state or any(optimizer.state.values()) or _has_scheduler(optimizer)
 
 

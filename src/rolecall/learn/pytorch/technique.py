@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, Literal, NamedTuple
 
@@ -61,13 +62,14 @@ class Technique(NamedTuple):
         device = next((parameter.device.type for parameter in module.parameters()), "cpu")
         return torch.autocast(device, _PRECISIONS[self.autocast])
 
-    def clip(self, module: nn.Module) -> None:
+    def clip(self, parameters: Iterable[torch.Tensor]) -> None:
         """Scale the gradients down together, where their norm is larger than `clip_norm`."""
         if self.clip_norm is not None:
-            for parameter in module.parameters():
+            clipped = [*parameters]
+            for parameter in clipped:
                 if parameter.grad is not None and parameter.grad.is_sparse:  # nn.Embedding(sparse=True)
                     parameter.grad = parameter.grad.to_dense()
-            nn.utils.clip_grad_norm_(module.parameters(), self.clip_norm)
+            nn.utils.clip_grad_norm_(clipped, self.clip_norm)
 
 
 def technique(clip_norm: float | None, accumulate: int, autocast: str | None) -> Technique:

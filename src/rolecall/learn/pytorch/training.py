@@ -130,7 +130,7 @@ def train(
     is_on_gpu = bool(parameters) and not parameters[0].is_cpu
 
     def adjust_gradients() -> None:
-        technique.clip(module)
+        technique.clip(module.parameters())
         if steering is not None:
             steering.add(parameters)
 

@@ -26,6 +26,7 @@ from rolecall.architectures.base.transforming import (
 from rolecall.core.annotations import members_of
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.elements import Element
+from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import InvalidUpdate, Weighting, apply_rule, step_trained, update_fault
 from rolecall.learn.metrics import mean_metrics
@@ -341,6 +342,8 @@ class GradientAggregator(GradientStepper):
     @rc.service
     async def apply(self, gradients: dict[rc.RoleId, learn.Gradient], params: Tensors, round: int) -> Tensors:
         """Return `params` after the optimizer step of a round (counted from 1)."""
+        if getattr(self.model, "_sums_loss", False):
+            warn_once(f"{self.id}: with a summed loss, a batch counts by the square of its size. Use reduction='mean'.")
         return await self.stepped(gradients, params, round)
 
     @rc.service
