@@ -1,6 +1,7 @@
 from __future__ import annotations
 
-from itertools import pairwise
+import sys
+from itertools import count, pairwise
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -85,3 +86,27 @@ def test_memory_is_bounded_and_both_ends_stay() -> None:
 def test_points_come_in_order_whatever_the_order_of_the_metrics(pairs: list[tuple[int, float]]) -> None:
     points = Series(metric("a/b", round=x, loss=y) for x, y in pairs).points()
     assert [x for x, _ in points] == sorted({x for x, _ in pairs})
+
+
+def test_many_metric_names_take_linear_work() -> None:
+    def count_calls(size: int) -> int:
+        clients = [metric(f"client{number}/trainer", round=1, trained=2) for number in range(size)]
+        tests = metric("server/coordinator", round=1, **{f"test{number}_loss": 0.5 for number in range(size)})
+        calls, before = count(), sys.getprofile()
+        sys.setprofile(lambda *_: next(calls))
+        try:
+            series = Series([*clients, tests, *clients])
+            values = [series.last(name) for name in series.names()]
+        finally:
+            sys.setprofile(before)
+        assert values
+        return next(calls)
+
+    assert count_calls(200) < 4.2 * count_calls(50)
+
+
+def test_primary_metric_follows_a_choice_that_is_made_later() -> None:
+    series = Series([metric("a/b", round=1, accuracy=0.5, f1=0.25)])
+    assert series.last() == 0.5
+    series.named = "f1"
+    assert series.last() == 0.25

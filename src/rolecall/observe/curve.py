@@ -113,6 +113,8 @@ class Series:
         self.holder: str | None = holder
         self._tracks: dict[tuple[str, str], _Track] = {}
         self._secondary: dict[str, _Track] = {}
+        self._primary: dict[tuple[str | None, str | None], tuple[str, str] | None] = {}
+        """The key of the primary metric by `named` and `holder`, until something changes that `_place` reads."""
         for metric in metrics:
             self.add(metric)
 
@@ -127,9 +129,12 @@ class Series:
             if name not in CLOCKS and name not in HELD_OUT and _is_number(value):
                 if (track := self._tracks.get((kind, name))) is None:
                     track = self._tracks[kind, name] = _Track(clock)
+                before = len(track.roles), track.has_number, self._secondary.get(name)
                 if record.values.get(RUN_MODEL) is False:
                     self._secondary[name] = track
                 track.add(record.role, clock, x, float(value), weight_of(name, record.values))
+                if before != (len(track.roles), track.has_number, self._secondary.get(name)):
+                    self._primary.clear()
         key = self._primary_key()
         return x if key and key[0] == kind and key[1] in record.values and self._tracks[key].clock == clock else None
 
@@ -212,7 +217,10 @@ class Series:
         return next((self.last(name) for name in (measure, f"client_{measure}") if name in names), None)
 
     def _primary_key(self) -> tuple[str, str] | None:
-        return min((key for key, track in self._tracks.items() if track.has_number), key=self._place, default=None)
+        if (choice := (self.named, self.holder)) not in self._primary:
+            keys = (key for key, track in self._tracks.items() if track.has_number)
+            self._primary[choice] = min(keys, key=self._place, default=None)
+        return self._primary[choice]
 
     def _place(self, key: tuple[str, str]) -> tuple[int, int, bool]:
         rank = rank_metric(key[1], self.named, is_secondary=self._secondary.get(key[1]) is self._tracks[key])
