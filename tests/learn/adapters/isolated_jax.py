@@ -221,3 +221,28 @@ def test_a_metric_with_a_value_for_each_sample_is_named():
     model = JaxModel(np.zeros(4, np.float32), lambda w, x, y: (squared_error(w, x, y), {"error": x @ w - y}), optax.sgd)
     with pytest.raises(rc.errors.CallerError, match=r"metric 'error'.*mean"):
         model.evaluate(model.parameters(), TARGETS.subset(np.arange(300) % len(TARGETS)))
+
+
+def with_own_rate(lr):
+    return optax.sgd(0.01)
+
+
+def with_warmup(lr):
+    return optax.sgd(optax.linear_schedule(0, lr, 5))
+
+
+def test_an_optimizer_function_that_ignores_lr_is_treated_as_the_optimizer_itself(caplog):
+    def train(optimizer):
+        return run(ssp, JaxModel(np.zeros((4, 1), np.float32), squared_error, optimizer), TARGETS, lr=0.5).final
+
+    forget_warnings()
+    found = train(with_own_rate)
+    assert "optimizer= sets its own rate" in caplog.text
+    assert_close(found.values(), train(optax.sgd(0.01)).values())
+
+
+@pytest.mark.parametrize("optimizer", [None, optax.adam, optax.inject_hyperparams(optax.sgd), with_warmup])
+def test_an_optimizer_function_that_uses_lr_gets_no_warning(optimizer, caplog):
+    forget_warnings()
+    ssp.app(JaxModel(init, loss, optimizer, state="mean"), CLASSES, clients=2, lr=0.5)
+    assert "own rate" not in caplog.text

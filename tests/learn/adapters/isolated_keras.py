@@ -350,11 +350,12 @@ def test_a_stateful_layer_starts_each_call_without_state(options):
     assert [model.evaluate(params, data).loss for _ in range(2)] == pytest.approx([expected] * 2)
 
 
+@pytest.mark.parametrize("mu", [0, 0.1])
 @pytest.mark.parametrize(("steps", "warns"), [(1, True), (12, False)])
-def test_an_average_after_each_step_gets_a_warning(steps, warns, caplog):
+def test_an_average_after_each_step_gets_a_warning(steps, warns, mu, caplog):
     optimizer = keras.optimizers.SGD(0.02, use_ema=True, ema_momentum=0.9)
     model = KerasModel(compile_sequential(keras.Input((4,)), layers.Dense(1), optimizer=optimizer))
-    train = partial(model.train, model.parameters(), TARGETS, steps=range(steps), keep_optimizer=True)
+    train = partial(model.train, model.parameters(), TARGETS, steps=range(steps), mu=mu, keep_optimizer=True)
     memory = train().memory
     assert "use_ema" not in caplog.text
     train(memory=memory)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping
-from functools import cache
+from functools import cache, cached_property, partial
 from typing import Any, Self
 
 import numpy as np
@@ -92,6 +92,23 @@ class JaxModel(GradientAdapter):
             seeded._initialize(self._make, seed)
             seeded._make = None
         return seeded
+
+    @cached_property
+    def _can_set_lr(self) -> bool:  # type: ignore[override]
+        return not self._ignores_lr
+
+    @property
+    def _ignores_lr(self) -> bool:
+        """Whether the user's `optimizer` function sets its rate by itself; traced, since a warm-up may begin at 0."""
+        if hasattr(self._optimizer, "update"):
+            return False
+        jax, _ = _import_jax()
+        tree = _unflatten(_split(self._names, self._state)[0], self._params)
+        try:
+            step = jax.make_jaxpr(partial(_update, self._optimizer))(0.1, tree, tree, []).jaxpr
+        except Exception:  # it needs `lr` as a number, or its first step will report what is wrong
+            return False
+        return not any(operand is step.invars[0] for operation in step.eqns for operand in operation.invars)
 
     def export(self, params: Tensors) -> Any:
         """Return `params`, such as the result of a run, as a pytree of JAX arrays."""

@@ -184,7 +184,10 @@ class KerasModel(GradientAdapter):
     def _read_params(self) -> Tensors:
         return self._params.replace(Tensors(dict(zip(self._params, _read(self._model.weights), strict=True))))
 
-    def _finalize_params(self) -> Tensors:
+    def _finalize_params(self, steps: int, resumed: Tensors | None) -> Tensors:
+        if resumed and steps == 1 and _get_inner_optimizer(self._model).use_ema:
+            problem = "use_ema replaces the weights by their average after each step here, which slows training"
+            warn_once(f"KerasModel: {problem}. Remove it, or make many steps in each round.")
         self._model.optimizer.finalize_variable_values(self._model.trainable_weights)  # as `fit` does, for `use_ema`
         return self._read_params()
 
@@ -203,7 +206,7 @@ class KerasModel(GradientAdapter):
             found = super()._run(params, batches, lr, memory, mu, control)
             with self._holding(found.params):
                 self._set_optimizer(lr, found.memory)
-                return found._replace(params=self._finalize_params())
+                return found._replace(params=self._finalize_params(len(found.losses), memory))
         losses: list[tuple[float, int]] = []
         with self._holding(params) as model:
             self._set_optimizer(lr, memory)
@@ -219,10 +222,8 @@ class KerasModel(GradientAdapter):
                 _clear_gradients(model)
             scale = getattr(model.optimizer, "dynamic_scale", None)
             is_lowered = scale is not None and bool(_read([scale])[0] < model.optimizer.initial_scale)
-            if memory and len(losses) == 1 and _get_inner_optimizer(model).use_ema:
-                problem = "use_ema replaces the weights by their average after each step here, which slows training"
-                warn_once(f"KerasModel: {problem}. Remove it, or make many steps in each round.")
-            params, memory = self._finalize_params(), pack_optimizer(_read(model.optimizer.variables))
+            params = self._finalize_params(len(losses), memory)
+            memory = pack_optimizer(_read(model.optimizer.variables))
             return AdapterRun(params, memory, losses, has_overflowed=is_lowered)
 
     def _differentiate(self, params: Tensors, batch: SeededBatch) -> Gradient:
