@@ -323,6 +323,50 @@ def test_cancelling_tasks_that_end_one_by_one_takes_linear_work() -> None:
     assert count_calls(400) < 4.2 * count_calls(100)
 
 
+def test_task_that_is_started_in_a_sibling_group_after_a_shield_is_cancelled() -> None:
+    groups, ran = [], []
+
+    async def job() -> None:
+        await anyio.sleep(5)
+        ran.append("job")
+
+    async def serve() -> None:
+        async with anyio.create_task_group() as inner:
+            groups.append(inner)
+            with anyio.CancelScope(shield=True):
+                await anyio.sleep(10)
+
+    async def hand_over() -> None:
+        with anyio.CancelScope(shield=True):
+            await anyio.sleep(2)
+        groups[0].start_soon(job)
+
+    async def main() -> None:
+        with anyio.move_on_after(1):
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(serve)
+                tasks.start_soon(hand_over)
+
+    rc.simulate(main)
+    assert not ran
+
+
+def test_task_that_is_started_within_a_shield_is_cancelled_when_that_ends() -> None:
+    async def hand_over(tasks) -> None:
+        with anyio.CancelScope(shield=True):
+            await anyio.sleep(2)
+            tasks.start_soon(anyio.sleep_forever)
+            await anyio.sleep(1)
+
+    async def main() -> float:
+        with anyio.move_on_after(1):
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(hand_over, tasks)
+        return anyio.current_time()
+
+    assert rc.simulate(main) <= 3
+
+
 def test_task_that_is_started_after_a_shield_is_cancelled_with_its_group() -> None:
     async def hand_over(tasks) -> None:
         with anyio.CancelScope(shield=True):

@@ -124,20 +124,11 @@ def run_inline(function: Callable[[], T]) -> T:
             del threadlocals.current_cancel_scope
 
 
-def _list_up_to_cancelled(scope: Any) -> list[Any]:
-    """Return a scope and those around it, up to the one whose cancellation reaches it; nothing if none does."""
-    scopes = []
-    while scope is not None:
-        scopes.append(scope)
-        if scope._cancel_called:
-            return scopes
+def _find_cancelled(scope: Any) -> Any:
+    """Return the nearest scope whose cancellation reaches this one, or None."""
+    while scope is not None and not scope._cancel_called:
         scope = None if scope._shield else scope._parent_scope
-    return []
-
-
-def _restart_if_needed(task: asyncio.Task[Any], scopes: list[Any], restart: Callable[[], None]) -> None:
-    if not task.done() or any(not started.done() for scope in scopes for started in scope._tasks):
-        restart()
+    return scope
 
 
 def patch_anyio(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
@@ -147,6 +138,7 @@ def patch_anyio(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
         ConfigError: this release of anyio lacks a private part that simulations need.
     """
     needed = [(_backend, "CancelScope"), (_backend, "_task_states")]
+    needed += [(getattr(_backend, "TaskGroup", None), "_spawn")]
     needed += [(_eventloop, "claim_worker_thread"), (_eventloop, "threadlocals")]
     needed += [(getattr(_backend, "AsyncIOBackend", None), name) for name in _THREAD_METHODS]
     if missing := [name for owner, name in needed if not hasattr(owner, name)]:
@@ -162,21 +154,24 @@ def patch_anyio(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
 @cache
 def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
     real_thread, real_call_back, real_await_back = (getattr(_backend.AsyncIOBackend, name) for name in _THREAD_METHODS)
+    real_spawn = _backend.TaskGroup._spawn
 
     class SerialScope(_backend.CancelScope):  # type: ignore[misc, name-defined]
-        __slots__ = ("_hash", "_is_paused", "_pauses", "_retries")
+        __slots__ = ("_has_new_tasks", "_hash", "_is_paused", "_pauses", "_retries")
 
         def __init__(self, *args: Any, **options: Any) -> None:
             super().__init__(*args, **options)
             loop: Any = asyncio._get_running_loop()
             self._hash: int = next(loop.serials) if isinstance(loop, virtual) else object.__hash__(self)
             self._retries, self._pauses, self._is_paused = 0, 0, False
+            self._has_new_tasks = False  # since its cancellation was last delivered
 
         def _deliver_cancellation(self, origin: Any) -> Any:
             # anyio retries at once until the tasks end, but `asyncio.TaskGroup` may need time to end its own.
             is_left = super()._deliver_cancellation(origin)
             if origin is self and isinstance(loop := asyncio.get_running_loop(), virtual):
                 self._retries = self._retries + 1 if is_left else 0
+                self._has_new_tasks = False
                 if self._retries >= _RETRIES and self._pauses < _PAUSES and _awaits_task_group(self):
                     cast(Any, self._cancel_handle).cancel()
                     self._cancel_handle: object = None  # so that a task which leaves a shield is cancelled at once
@@ -188,11 +183,16 @@ def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
         def _restart_cancellation_in_parent(self) -> None:
             # anyio visits all tasks of a cancelled scope whenever one leaves a shield. In virtual time they leave one
             # by one, which would be quadratic; most end in the same step, and then there is nothing to cancel.
-            restart, loop = super()._restart_cancellation_in_parent, asyncio._get_running_loop()
+            restart = super()._restart_cancellation_in_parent
+            loop: Any = asyncio._get_running_loop()
             if self._active or not isinstance(loop, virtual):
                 restart()
-            elif scopes := _list_up_to_cancelled(self._parent_scope):
-                cast(Any, loop).call_soon(_restart_if_needed, self._host_task, scopes, restart)
+            elif (cancelled := _find_cancelled(self._parent_scope)) is not None:
+                loop.call_soon(cancelled._restart_if_needed, self._host_task, restart)
+
+        def _restart_if_needed(self, task: asyncio.Task[Any], restart: Callable[[], None]) -> None:
+            if not task.done() or self._has_new_tasks:
+                restart()
 
         def _end_pause(self) -> None:
             self._is_paused, self._pauses = False, self._pauses + 1
@@ -204,6 +204,11 @@ def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
 
         def __eq__(self, other: object) -> bool:
             return self is other
+
+    def spawn(group: Any, *args: Any, **options: Any) -> Any:
+        if isinstance(cancelled := _find_cancelled(group.cancel_scope), SerialScope):
+            cancelled._has_new_tasks = True
+        return real_spawn(group, *args, **options)
 
     async def run_in_thread(
         cls: Any, func: Callable[..., Any], args: tuple[Any, ...], abandon_on_cancel: bool = False, limiter: Any = None
@@ -226,7 +231,7 @@ def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
             refuse(what, "Do it before or after the work, on the event loop")
         return real_await_back(func, args, token)
 
-    _backend.CancelScope = SerialScope
+    _backend.CancelScope, _backend.TaskGroup._spawn = SerialScope, spawn
     methods: list[Callable[..., Any]] = [run_in_thread, call_back, await_back]
     for name, method in zip(_THREAD_METHODS, methods, strict=True):
         setattr(_backend.AsyncIOBackend, name, classmethod(method))
