@@ -65,6 +65,35 @@ def test_clip_norm_acts_after_opacus_and_before_the_proximal_term():
         assert found[name] == pytest.approx(expected.detach().numpy(), abs=1e-6)
 
 
+def test_clip_norm_ignores_the_raw_gradients_of_layers_that_opacus_does_not_train():
+    from opacus import GradSampleModule
+
+    def train(clip_norm):
+        model = TorchModel(
+            lambda: GradSampleModule(nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 1))),
+            optimizer=lambda parameters, lr: make_optimizer([*parameters][2:], lr),
+            loss="mse",
+            clip_norm=clip_norm,
+            seed=1,
+        )
+        return model.fit(model.parameters(), TensorDataset(X, X[:, :1] * 1e4), batch_size=12).params
+
+    assert train(clip_norm=10.0) == train(clip_norm=None)  # Opacus's gradient is at most 12 * 3 / 4
+
+
+def test_ghost_clipping_is_refused_in_the_built_in_loop():
+    from opacus.grad_sample import GradSampleModuleFastGradientClipping
+    from opacus.optimizers import DPOptimizerFastGradientClipping
+
+    def make_ghost(parameters, lr):
+        inner = torch.optim.SGD(parameters, lr)
+        return DPOptimizerFastGradientClipping(inner, noise_multiplier=0, max_grad_norm=1.0, expected_batch_size=4)
+
+    model = TorchModel(lambda: GradSampleModuleFastGradientClipping(nn.Linear(3, 1)), optimizer=make_ghost, loss="mse")
+    with pytest.raises(rc.errors.ConfigError, match="ghost clipping"):
+        model.fit(model.parameters(), DATA)
+
+
 def test_the_accountant_of_an_optimizer_counts_each_step_once():
     steps = []
 

@@ -222,6 +222,16 @@ class Stepper:
         self.replaces_gradients = self.is_custom and is_opacus_optimizer(optimizer)
         warn_of_seeded_noise(optimizer)
 
+    def require_plain_loss(self) -> None:
+        """Raise `ConfigError` for an optimizer of Opacus that leaves the clipping to a loss of its own."""
+        if any(kind.__name__.endswith("FastGradientClipping") for kind in type(self._optimizer).__mro__):
+            problem = "ghost clipping needs Opacus's own loss, so the built-in loop would not clip at all"
+            raise ConfigError("optimizer", problem, hint="Call make_private in train=, or use a plain DPOptimizer")
+
+    def list_private(self) -> list[torch.Tensor]:
+        """Return the parameters whose gradients Opacus replaces; those of the others would reveal single samples."""
+        return [*cast(Any, self._optimizer).params]
+
     def zero_grad(self) -> None:
         if self._module is not None:
             self._module.zero_grad()
@@ -456,7 +466,8 @@ class Steering:
     def after(self) -> None:
         """Know that a step is over."""
         optimizer = self._within.pop()[0]
-        self._number_next_step()
+        if not self._within:
+            self._number_next_step()
         self.has_state = self.has_state or any(optimizer.state.values()) or _has_scheduler(optimizer)
 
 

@@ -121,6 +121,7 @@ def train(
     """
     minimization = None if steering is None else steering.minimization
     if optimizer.replaces_gradients:
+        optimizer.require_plain_loss()
         warn_of_penalties(minimization.penalizing if minimization is not None else ())
         technique = technique._replace(weighs_parts=False)
     set_training_mode(lent, minimization)
@@ -130,9 +131,10 @@ def train(
     is_on_gpu = bool(parameters) and not parameters[0].is_cpu
 
     def adjust_gradients() -> None:
-        technique.clip(module.parameters())
+        private = optimizer.list_private() if optimizer.replaces_gradients else None
+        technique.clip(private or module.parameters())
         if steering is not None:
-            steering.add(parameters)
+            steering.add(private or parameters)
 
     with closing(_hold_generators(module, batches)) if is_on_gpu else nullcontext(batches) as held:
         for epoch, batch, stream in held:

@@ -342,8 +342,9 @@ class GradientAggregator(GradientStepper):
     @rc.service
     async def apply(self, gradients: dict[rc.RoleId, learn.Gradient], params: Tensors, round: int) -> Tensors:
         """Return `params` after the optimizer step of a round (counted from 1)."""
-        if getattr(self.model, "_sums_loss", False):
-            warn_once(f"{self.id}: with a summed loss, a batch counts by the square of its size. Use reduction='mean'.")
+        if self.update_rule is None and getattr(self.model, "_sums_loss", False):
+            problem = "with a summed loss, each batch counts by the square of its size"
+            warn_once(f"{self.id}: {problem}. Unless all have one size, use reduction='mean'.")
         return await self.stepped(gradients, params, round)
 
     @rc.service
