@@ -342,7 +342,7 @@ class GradientAggregator(GradientStepper):
     @rc.service
     async def apply(self, gradients: dict[rc.RoleId, learn.Gradient], params: Tensors, round: int) -> Tensors:
         """Return `params` after the optimizer step of a round (counted from 1)."""
-        if self.update_rule is None and getattr(self.model, "_sums_loss", False):
+        if vars(self).get("update_rule") is None and getattr(self.model, "_sums_loss", False):
             problem = "with a summed loss, each batch counts by the square of its size"
             warn_once(f"{self.id}: {problem}. Unless all have one size, use reduction='mean'.")
         return await self.stepped(gradients, params, round)
