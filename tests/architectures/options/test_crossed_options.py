@@ -64,11 +64,11 @@ def test_fedsgd_warns_that_it_weights_a_summed_loss_twice(reduction, caplog):
     assert caplog.text.count("square of its size") == (reduction == "sum")
 
 
-def test_diloco_keeps_sgd_for_a_momentum_of_zero():
+def test_diloco_takes_plain_sgd_by_name_and_not_from_a_momentum_of_zero():
     def train(**options):
         return run(diloco, TorchModel(lambda: nn.Linear(3, 1), loss="mse", seed=1, **options), local_steps=2).final
 
-    assert train(momentum=0.0) == train(optimizer="sgd") != train()
+    assert train(momentum=0.0) == train() != train(optimizer="sgd")
 
 
 def make_lightning(*, scales_rate=False):

@@ -180,7 +180,8 @@ class TorchModel:
             logger.warning("TorchModel: %s. Leave it out, or name the optimizer with optimizer=.", problem)
         if optimizer is not None or option:
             self._has_own_optimizer = False
-        self._has_chosen_optimizer = optimizer is not None or momentum is not None or self._has_own_optimizer
+        # A momentum of 0 is no choice: checkpoints of DiLoCo hold the state of AdamW for such models.
+        self._has_chosen_optimizer = optimizer is not None or bool(momentum) or self._has_own_optimizer
         self._weight_decay = weight_decay
         self._device = checked_device(device, self._module)
         self._module.cpu()
