@@ -58,6 +58,34 @@ def test_an_objective_sees_one_step_number_in_all_calls_of_a_closure():
     assert set(seen) == {0, 1} and seen.count(0) > 1
 
 
+def test_an_objective_sees_one_step_number_for_optimizers_that_step_within_another():
+    seen = []
+
+    class Watching(Objective):
+        def adjust_gradients(self, net, context):
+            seen.append(context.step)
+
+    class Both(torch.optim.Optimizer):
+        def __init__(self, net):
+            super().__init__([net.weight], {})
+            self.inner = [torch.optim.SGD([each], 0.1) for each in net.parameters()]
+
+        def step(self):
+            for optimizer in self.inner:
+                optimizer.step()
+
+    def train(net, loader, context):
+        optimizer = Both(net)
+        for _ in range(3):
+            net.zero_grad()
+            net(X).square().mean().backward()
+            optimizer.step()
+
+    history = run(fednova, TorchModel(nn.Linear(3, 1), train=train, loss="mse"), SITES[:1], objective=Watching())
+    assert seen == [0, 0, 1, 1, 2, 2]
+    assert history.last("train_steps") == 3
+
+
 @pytest.mark.parametrize("reduction", ["sum", "mean"])
 def test_fedsgd_warns_that_it_weights_a_summed_loss_twice(reduction, caplog):
     run(fedsgd, TorchModel(nn.Linear(3, 1), loss=nn.MSELoss(reduction=reduction)))

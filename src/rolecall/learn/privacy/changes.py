@@ -73,9 +73,10 @@ def apply_change(params: Tensors, change: npt.NDArray[np.float64], parts: tuple[
 
 def apply_noisy_change(params: Tensors, change: npt.NDArray[np.float64]) -> Tensors:
     """Like `apply_change` from `freeze_buffers(params)`; a variance that would not be positive keeps its value."""
-    moved = apply_change(freeze_buffers(params), change).of_spec(params.spec, "the model")
+    origin = freeze_buffers(params)
+    moved = apply_change(origin, change).of_spec(params.spec, "the model")
     if any(entry.dtype in ("float16", "bfloat16") for entry in params.spec):
-        kept = compute_change(moved, freeze_buffers(params))
+        kept = compute_change(moved, origin)
         if np.linalg.norm(kept - change) > np.linalg.norm(change) / 2:
             problem = "rounding to the model's half precision loses much of a private update, whose epsilon is spent"
             warn_once(f'privacy: {problem}. Keep the weights in float32, with autocast="bfloat16", or raise clip.')

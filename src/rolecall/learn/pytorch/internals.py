@@ -80,9 +80,8 @@ def has_step_hooks(optimizer: object) -> bool:
     """Return whether an optimizer of torch has hooks of its own."""
     if not isinstance(optimizer, torch.optim.Optimizer):
         return False
-    return any(
-        getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post")
-    )  # a wrapper has none
+    # A wrapper that skips the constructor of its base class has neither table.
+    return any(getattr(optimizer, f"_optimizer_step_{when}_hooks", None) for when in ("pre", "post"))
 
 
 def has_gradient_hooks(parameter: torch.Tensor) -> bool:

@@ -26,6 +26,19 @@ def is_opacus_optimizer(optimizer: object) -> bool:
     return hasattr(optimizer, "original_optimizer") and hasattr(optimizer, "noise_multiplier")
 
 
+def list_private_parameters(optimizer: Any) -> list[torch.Tensor] | None:
+    """Return the parameters whose gradients a `DPOptimizer` replaces; those of the others would reveal single samples.
+
+    Return None for any other optimizer. Raise `ConfigError` for one that leaves the clipping to a loss of its own.
+    """
+    if not is_opacus_optimizer(optimizer):
+        return None
+    if any(kind.__name__.endswith("FastGradientClipping") for kind in type(optimizer).__mro__):
+        problem = "ghost clipping needs Opacus's own loss, so the built-in loop would not clip at all"
+        raise ConfigError("optimizer", problem, hint="Call make_private in train=, or use a plain DPOptimizer")
+    return [*optimizer.params]
+
+
 @contextmanager
 def after_noise(optimizer: Any, function: Callable[[], None]) -> Iterator[None]:
     """Have a `DPOptimizer` call a function when it has written `.grad`, after the hook of its accountant."""

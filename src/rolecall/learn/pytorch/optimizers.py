@@ -32,7 +32,7 @@ from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.opacus_noise import (
     after_noise,
     find_calling_optimizer,
-    is_opacus_optimizer,
+    list_private_parameters,
     warn_of_seeded_noise,
 )
 from rolecall.learn.pytorch.residence import capture, copy_values
@@ -219,18 +219,9 @@ class Stepper:
         self._module = None if type(module).zero_grad is nn.Module.zero_grad else module
         origins = [type(part).__module__ for part in _list_parts(optimizer)]
         self.is_custom = not all(origin.startswith(("torch.", "rolecall.")) for origin in origins)
-        self.replaces_gradients = self.is_custom and is_opacus_optimizer(optimizer)
+        self.private = list_private_parameters(optimizer) if self.is_custom else None
+        """The parameters whose gradients Opacus replaces in a step; None for any other optimizer."""
         warn_of_seeded_noise(optimizer)
-
-    def require_plain_loss(self) -> None:
-        """Raise `ConfigError` for an optimizer of Opacus that leaves the clipping to a loss of its own."""
-        if any(kind.__name__.endswith("FastGradientClipping") for kind in type(self._optimizer).__mro__):
-            problem = "ghost clipping needs Opacus's own loss, so the built-in loop would not clip at all"
-            raise ConfigError("optimizer", problem, hint="Call make_private in train=, or use a plain DPOptimizer")
-
-    def list_private(self) -> list[torch.Tensor]:
-        """Return the parameters whose gradients Opacus replaces; those of the others would reveal single samples."""
-        return [*cast(Any, self._optimizer).params]
 
     def zero_grad(self) -> None:
         if self._module is not None:
@@ -241,7 +232,7 @@ class Stepper:
             parameter.grad = None
 
     def step(self, adjust: Callable[[], None] | None = None) -> None:
-        """Make a step; an optimizer that `replaces_gradients` calls `adjust` once it has replaced them."""
+        """Make a step; Opacus calls `adjust` once it has replaced the gradients."""
         restore_sparse_gradients(self._optimizer)
         with nullcontext() if adjust is None else after_noise(self._optimizer, adjust):
             self._optimizer.step()
@@ -323,7 +314,7 @@ class Steering:
             self._change_gradients(stepped)
         if counted is not None:
             counted.update(stepped)
-        else:
+        if not self._within:  # else the end of the outermost step does
             self._number_next_step()
 
     def _number_next_step(self) -> None:

@@ -120,8 +120,7 @@ def train(
     These are of the outputs that training has computed anyway, while the module changed.
     """
     minimization = None if steering is None else steering.minimization
-    if optimizer.replaces_gradients:
-        optimizer.require_plain_loss()
+    if (private := optimizer.private) is not None:
         warn_of_penalties(minimization.penalizing if minimization is not None else ())
         technique = technique._replace(weighs_parts=False)
     set_training_mode(lent, minimization)
@@ -131,7 +130,6 @@ def train(
     is_on_gpu = bool(parameters) and not parameters[0].is_cpu
 
     def adjust_gradients() -> None:
-        private = optimizer.list_private() if optimizer.replaces_gradients else None
         technique.clip(private or module.parameters())
         if steering is not None:
             steering.add(private or parameters)
@@ -145,10 +143,10 @@ def train(
             optimizer.zero_grad()
             mean.add(*_backward(module, reader, batch, loss, stream, technique, minimization, measurement))
             _require_gradients(module, parameters)
-            if not optimizer.replaces_gradients:
+            if private is None:
                 adjust_gradients()
             with stream.drawing() if optimizer.is_custom else nullcontext():
-                optimizer.step(adjust_gradients if optimizer.replaces_gradients else None)
+                optimizer.step(None if private is None else adjust_gradients)
             steps += 1
     lent.warn_of_new_parameters(parameters)
     return steps, samples, mean.value, measurement.values()
