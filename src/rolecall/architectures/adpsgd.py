@@ -167,7 +167,8 @@ class ExchangeAggregator(SharingRole, PeerCaller):
             if await self.averaged_with(self.neighbours.choice(self.state.asked)):
                 self.state.averaged += 1
                 return True
-            longest_s = (attempt + 1) * (anyio.current_time() - began_s)
+            took_s = anyio.current_time() - began_s or 1e-6  # on a simulated `direct` line, all would retry at once
+            longest_s = (attempt + 1) * took_s
             await anyio.sleep(0 if self._has_failed else longest_s * self.rng("pause", self.state.asked).uniform(0, 2))
         return False
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, cast, get_args
 
@@ -232,7 +232,11 @@ class Group(Generic[Role_co]):
         Raises:
             RoleLost: a member is gone. The others still receive the message.
         """
-        await self._host.group_put(self._relationship, self._ids, self._channel_name(inbox), item)
+        await self._offer(inbox, item)()
+
+    def _offer(self: Group[RoleT], inbox: Callable[[RoleT], _Puttable[M]], item: M) -> Callable[[], Awaitable[None]]:
+        """Send as `put` does, and return a function for its wait."""
+        return self._host.group_offer(self._relationship, self._ids, self._channel_name(inbox), item)
 
     def subscribe(
         self: Group[RoleT],
@@ -339,8 +343,10 @@ class Host(Protocol):
     def leave(self) -> None:
         """End the role."""
 
-    def group_put(self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any) -> Coroutine[Any, Any, None]:
-        """Put one message into the inbox of several members."""
+    def group_offer(
+        self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any
+    ) -> Callable[[], Awaitable[None]]:
+        """Send one message to the inbox of several members; return a function that waits until all have admitted it."""
 
     def subscribe(
         self,

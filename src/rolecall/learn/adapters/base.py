@@ -148,9 +148,10 @@ class GradientAdapter(ModelAdapter, ABC):
         update = Update(found.params, len(data) if steps is None else read, loss, extra=found.extra)
         return Trained(update, found.memory if keep_optimizer else NO_TENSORS, len(taken))
 
-    def _count_samples(self, data: Dataset, batch_size: int) -> tuple[int, int]:
-        """Return how many samples a full step reads, and how many an epoch does."""
-        return min(batch_size, len(data)), count_epoch(data, batch_size)
+    def _count_samples(self, data: Dataset, batch_size: int) -> tuple[int, int, int]:
+        """Return how many samples a full step reads, an epoch, and a full batch."""
+        batch = min(batch_size, len(data))
+        return batch, count_epoch(data, batch_size), batch
 
     def _run(
         self,

@@ -584,11 +584,12 @@ class TorchModel:
             update = Update(lent.read(), read, found.pop("loss", None), found, steering.mean())
             return Trained(update, self._entries.personal(module), steering.steps or None, steering.layer_steps)
 
-    def _count_samples(self, data: Dataset, batch_size: int) -> tuple[int, int]:
-        """Return how many samples a full step reads, and how many an epoch does."""
+    def _count_samples(self, data: Dataset, batch_size: int) -> tuple[int, int, int]:
+        """Return how many samples a full step reads, an epoch, and each full batch that a step takes."""
         epoch = count_epoch(data, batch_size)
         parts = self._batching.parts
-        return min(batch_size * parts, epoch) * (self._technique.accumulate // parts), epoch
+        batch = min(batch_size * parts, epoch)
+        return batch * (self._technique.accumulate // parts), epoch, batch
 
     def _number_batches(self, steps: int | range | None) -> range | None:
         """Return the numbers of the batches that these steps read, with `accumulate` batches in each."""

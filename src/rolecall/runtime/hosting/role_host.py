@@ -63,7 +63,7 @@ from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import contained
 from rolecall.runtime.messaging.mailbox import Mailbox
-from rolecall.runtime.messaging.queues import admitted
+from rolecall.runtime.messaging.queues import admitted_later
 from rolecall.runtime.messaging.topics import LocalInbox, LocalTopic, QueueSubscription
 from rolecall.wire import size_bytes
 
@@ -479,8 +479,10 @@ class RoleInstance(ElementOwner):
             self.node.audit("deny", who=caller, channel=f"{self.id}.{channel}", why=f"not in {relationship!r}")
             raise NotAllowed(caller, f"{self.id}.{channel}", relationship)
 
-    async def group_put(self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any) -> None:
-        """Put a message into the inbox of several roles."""
+    def group_offer(
+        self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any
+    ) -> Callable[[], Awaitable[None]]:
+        """Send a message to the inbox of several roles; return a function that waits until all have admitted it."""
         self.stop_if_replaced()
         inbox = declarations(self.relations.role_class(attribute)).inboxes[name]
         lost: list[RolecallError] = []
@@ -491,9 +493,7 @@ class RoleInstance(ElementOwner):
                 waiting.append(self.node.directory.inbox(role, inbox).offer(self.id, item))
             except RoleLost as error:
                 lost.append(error)
-        await admitted([admission for admission in waiting if admission is not None])
-        if lost:
-            raise lost[0]
+        return admitted_later([admission for admission in waiting if admission is not None], lost)
 
     def source_lost(self, role: RoleId, error: RoleLost) -> None:
         """Fail the readers that wait for a message of a role that has ended."""

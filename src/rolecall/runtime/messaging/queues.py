@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -47,6 +47,19 @@ async def admitted(waiting: Sequence[QueueAdmission]) -> None:
         raise
     if errors:
         raise min(errors, key=lambda error: isinstance(error, RoleLost))
+
+
+def admitted_later(waiting: Sequence[QueueAdmission], lost: Sequence[Exception]) -> Callable[[], Awaitable[None]]:
+    """Return a function that waits as `admitted` does, and then raises the first of `lost`; it need not be called."""
+
+    async def wait() -> None:
+        await admitted(waiting)
+        if lost:
+            raise lost[0]
+
+    for admission in waiting:
+        admission.future.add_done_callback(_heard)
+    return wait
 
 
 def _heard(future: asyncio.Future[None]) -> None:

@@ -85,6 +85,8 @@ class RoundExchange(PeerCaller):
 
     peer_messages = rc.Inbox(PeerMessage, key=lambda message: _Key(message.round, message.phase))
     _sent_round = -1
+    _sent_s = 0.0
+    _sending: tuple[Callable[[], Awaitable[None]], ...] = ()
     _wait: anyio.CancelScope | None = None
 
     async def exchange(
@@ -104,7 +106,7 @@ class RoundExchange(PeerCaller):
         return await self.receive_values(type(value), round, sources=to if sources is None else sources, phase=phase)
 
     async def send_value(self, value: object, round: int, *, to: rc.Group[Any], phase: str = "") -> None:
-        """Send without receiving (the first half of `exchange`), to overlap computation and communication."""
+        """Send without receiving (the first half of `exchange`); the value travels while the peer computes."""
         await self.send_messages(RoundExchange.peer_messages, [(to, PeerMessage(round, phase, value))], round)
 
     async def send_values(
@@ -130,26 +132,44 @@ class RoundExchange(PeerCaller):
     async def send_messages(
         self, inbox: Callable[[Any], InboxEnd[M]], messages: Iterable[tuple[rc.Group[Any], M]], round: int
     ) -> None:
-        """Put each message into an inbox of its receivers. For peers that declare their own inbox, keyed by round."""
+        """Send each message to an inbox of its receivers. For peers that declare their own inbox, keyed by round.
 
-        async def send(to: rc.Group[Any], message: M) -> None:
-            try:
-                await self._in_step(to, round).put(inbox, message)
-            except rc.errors.RoleLost as lost:  # the others have it
-                self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
-
+        The messages travel while the peer computes. It waits for their arrival in `collect_messages` or `safe_point`.
+        """
+        if round != self._sent_round:
+            await self._finish_sending()
         self._sent_round = round
         messages = list(messages)
         for _, message in messages:
             self._check_sent(message)
+        waits = [self._in_step(to, round)._offer(inbox, message) for to, message in messages]  # pyright: ignore[reportPrivateUsage]
+        self._sending = (*self._sending, *waits)
+        self._sent_s = anyio.current_time()
+
+    async def _finish_sending(self) -> None:
+        """Wait until the receivers have the messages; withdraw those that take longer than `deadline_s`."""
+        if not self._sending:
+            return
+        waits, round, self._sending = self._sending, self._sent_round, ()
+
+        async def finish(wait: Callable[[], Awaitable[None]]) -> None:
+            try:
+                await wait()
+            except rc.errors.RoleLost as lost:  # the others have it
+                self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
+
         # The inbox of a peer that hangs is full after a while. A needless cancel scope would slow down small rounds.
-        with nullcontext() if self.deadline_s is None else anyio.move_on_after(self.deadline_s):
-            if len(messages) == 1:
-                await send(*messages[0])
+        with nullcontext() if self.deadline_s is None else anyio.CancelScope(deadline=self._sent_s + self.deadline_s):
+            if len(waits) == 1:
+                await finish(waits[0])
                 return
             async with anyio.create_task_group() as tasks:
-                for to, message in messages:
-                    tasks.start_soon(send, to, message)
+                for wait in waits:
+                    tasks.start_soon(finish, wait)
+
+    async def safe_point(self) -> None:
+        await self._finish_sending()
+        await super().safe_point()
 
     async def collect_messages(
         self,
@@ -164,6 +184,7 @@ class RoundExchange(PeerCaller):
 
         At the deadline, `poll` takes the message of a source if it has arrived.
         """
+        await self._finish_sending()
         key = round if phase is None else _Key(round, phase)
         expected, buffer = list(sources), cast(Any, inbox).buffer
         due_s = inf if self.deadline_s is None else anyio.current_time() + self.deadline_s

@@ -88,20 +88,30 @@ def require_objectives_used(role: rc.Role) -> None:
 
 
 class SampleCounts(NamedTuple):
-    """How many samples a model reads in a full step, and in an epoch."""
+    """How many samples a model reads in a full step, in an epoch, and in each full batch that a step takes."""
 
     step: int
     epoch: int
+    batch: int
 
     @property
     def steps_per_epoch(self) -> int:
         return math.ceil(self.epoch / max(1, self.step))
 
+    def count_in(self, steps: range) -> int:
+        """Return the samples of these steps, of which the last of each epoch may be short."""
+        if self.epoch % max(1, self.batch) < 2:  # with BatchNorm, a lone sample may join the batch before it
+            return len(steps) * self.step
+        per_epoch, per_step = math.ceil(self.epoch / self.batch), self.step // self.batch
+        short = steps.stop * per_step // per_epoch - steps.start * per_step // per_epoch
+        return len(steps) * self.step - short * (-self.epoch % self.batch)
+
 
 def count_samples(model: object, data: learn.Dataset, batch_size: int) -> SampleCounts:
     """Return the counts, which `accumulate=` of a torch model and `drop_last` of a `DataLoader` change."""
     count, size = getattr(model, "_count_samples", None), resolve_batch_size(data, batch_size)
-    return SampleCounts(min(size, len(data)), len(data)) if count is None else SampleCounts(*count(data, size))
+    batch = min(size, len(data))
+    return SampleCounts(batch, len(data), batch) if count is None else SampleCounts(*count(data, size))
 
 
 class LocallyTrained(learn.Trained, frozen=True):
@@ -130,11 +140,11 @@ async def train_locally(
         start = role.training_start if isinstance(role, Minimizing) else None
         settings["objective"] = ObjectiveCall([*use_objectives(role), *list_objectives(also)], received=start)
     size, counts = min(batch_size, len(data)), count_samples(model, data, batch_size)
-    samples = epochs * counts.epoch if steps is None else len(steps) * counts.step
+    samples = epochs * counts.epoch if steps is None else counts.count_in(steps)
     train = training(model, params, data, epochs=epochs, steps=steps, batch_size=batch_size, **settings)
     found = await role.compute(train, cost=rc.Batches(samples, size))
     warn_of_lost_state(role, found.memory or getattr(role, "has_personal_model", False))
-    read = samples if steps is None else found.update.samples  # the last batch of an epoch can be short
+    read = samples if steps is None else found.update.samples  # a model may batch in its own way
     return LocallyTrained(found.update, found.memory, found.steps, found.layer_steps, read)
 
 
@@ -167,7 +177,7 @@ async def compute_gradient(
     """Compute in a worker thread the gradient of the role's batch number `step`, counted from 0."""
     size = min(batch_size, max(1, len(data)))
     gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=role.seed("batches"), round=round)
-    cost = rc.Batches(count_samples(model, data, size).step or 1, size)
+    cost = rc.Batches(count_samples(model, data, size).count_in(range(step, step + 1)) or 1, size)
     if not isinstance(role, Minimizing):
         return await role.compute(computation(gradient, model, data), model, params, data, cost=cost)
     memory = role.objective_state.kept

@@ -1,0 +1,81 @@
+"""The virtual time of rounds, compared with what the manual says that computing and sending cost."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from torch import nn
+
+import rolecall as rc
+from rolecall.architectures import adpsgd, dpsgd, fedavg, fedsgd
+from rolecall.architectures.base import Peer, peers_app
+from rolecall.learn import ArrayDataset, TorchModel
+
+
+def make_data(size, width=100):
+    rng = np.random.default_rng(size)
+    return ArrayDataset(rng.normal(size=(size, width)).astype("f4"), rng.integers(0, 100, size), 100)
+
+
+def time_round(build, **options):
+    def end(rounds):
+        app = build(
+            nn.Linear(100, 100), [make_data(64)] * 4, test=make_data(4), test_every=99, rounds=rounds, **options
+        )
+        return rc.run_sync(app, engine="sim", seed=1).metrics[-1].time_s
+
+    return (end(5) - end(2)) / 3
+
+
+class Overlapping(Peer):
+    everyone: rc.Group[Overlapping] = rc.many()
+
+    async def one_round(self, params, round):
+        others = self.everyone.others
+        await self.send_value(params, round, to=others)
+        trained = await self.run_local_steps(params, round)
+        received = await self.receive_values(rc.Tensors, round, sources=others)
+        assert len(received) == 3
+        return rc.Tensors.mean([trained, *received.values()])
+
+
+def own_peers(model, data, **options):
+    return peers_app("own", Overlapping, model, data, options, related={"worker": {"everyone": "node*/worker"}})
+
+
+@pytest.mark.parametrize(
+    ("build", "options"), [(dpsgd.app, {"topology": "ring"}), (own_peers, {})], ids=["dpsgd", "send_value"]
+)
+def test_a_peer_computes_while_its_model_travels(build, options):
+    computing = time_round(build, local_steps=2, devices="edge", network="direct", **options)
+    sending = time_round(build, local_steps=2, devices="gpu", network="fibre", **options)
+    both = time_round(build, local_steps=2, devices="edge", network="fibre", **options)
+    assert min(computing, sending) > 0.1
+    assert both == pytest.approx(max(computing, sending), rel=0.05)
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize(
+    ("builder", "options"),
+    [
+        (fedavg, {"rounds": 2, "local_steps": 3}),
+        (dpsgd, {"rounds": 3, "local_steps": 2}),
+        (fedsgd, {"rounds": 6, "batch_size": 32}),
+    ],
+)
+def test_a_short_batch_takes_the_same_time_with_steps_as_with_epochs(builder, options, accumulate):
+    def time_training(builder, **options):
+        model, data = TorchModel(nn.Linear(100, 100), accumulate=accumulate), [make_data(36 * accumulate)] * 3
+        app = builder.app(model, data, test=make_data(4), devices="sensor", network="direct", test_every=99, **options)
+        history = rc.run_sync(app, engine="sim", seed=1)
+        return max(metric.time_s for metric in history.metrics if "trained" in metric.values)
+
+    assert time_training(builder, **options) == pytest.approx(time_training(fedavg, rounds=1, epochs=3), rel=0.02)
+
+
+@pytest.mark.simulation
+async def test_adpsgd_averages_also_where_a_refusal_takes_no_time():
+    options = {"test": make_data(4), "rounds": 20, "devices": "edge", "network": "direct"}
+    async with rc.simulation(adpsgd.app(nn.Linear(100, 100), [make_data(64)] * 6, **options)) as sim:
+        await sim.finished()
+        assert all(sim.role(f"node{number}/aggregator").state.averaged > 18 for number in range(1, 7))
