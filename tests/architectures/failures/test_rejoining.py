@@ -9,7 +9,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import adpsgd, allreduce, dpsgd, epidemic, gossip, gossip_pga, moshpit, prsgd, wagma
-from rolecall.learn import EarlyStopping
+from rolecall.learn import EarlyStopping, Objective
 from rolecall.sim import Crash, Isolate, Pause
 from tests.architectures.peers.test_changing_groups import with_momentum
 from tests.architectures.small import MODEL, SEED, assert_same, models, nodes, shares, start
@@ -99,6 +99,18 @@ def test_neighbours_that_restart_together_from_different_rounds_do_not_wait_for_
     history = simulate(build_peers("dpsgd"), *faults)
     assert {node for node, _ in logged(history, "caught_up")} == {"node1", "node2"}
     assert history.metrics[-1].time_s < ROUNDS + 4
+
+
+@pytest.mark.parametrize("name", ["dpsgd", "adpsgd", "prsgd"])
+def test_a_restarted_peer_with_an_objective_reports_its_earlier_work_before_it_trains_again(name):
+    class Decay(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            return 0.01 * outputs.square().mean()
+
+    app = rc.with_policy(build_peers(name, objective=Decay(), rounds=5), "rerun")
+    history = simulate(app, Crash("node2", for_s=8.0, how="reset"), at_s=3.5)
+    assert {failure.cause for failure in history.failures} == {"lost"}
+    assert logged(history, "caught_up") == [("node2", 5)] and len(history.models) == 4
 
 
 def test_adpsgd_peers_that_all_restart_together_keep_what_they_have_learned():

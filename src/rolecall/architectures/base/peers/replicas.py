@@ -149,6 +149,7 @@ class Replica(RoundHooks, Worker):
 
     def restore(self, snapshot: Any) -> None:
         self.unreported = [Update(NO_TENSORS, *measured) for measured in snapshot or ()]
+        self._restored_samples = sum(update.samples for update in self.unreported)
 
     @property
     def params(self) -> Tensors:
