@@ -7,9 +7,10 @@ import pytest
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, dpsgd, fedavg, fedsgd
-from rolecall.architectures.base import Peer, peers_app
+from rolecall.architectures import adpsgd, allreduce, dpsgd, fedavg, fedsgd
+from rolecall.architectures.base import PartialSum, Peer, peers_app
 from rolecall.learn import ArrayDataset, TorchModel
+from rolecall.sim import AccessLine, NetworkModel
 
 
 def make_data(size, width=100):
@@ -71,6 +72,26 @@ def test_a_short_batch_takes_the_same_time_with_steps_as_with_epochs(builder, op
         return max(metric.time_s for metric in history.metrics if "trained" in metric.values)
 
     assert time_training(builder, **options) == pytest.approx(time_training(fedavg, rounds=1, epochs=3), rel=0.02)
+
+
+@pytest.mark.parametrize(("kind", "hops"), [("ring", 14), ("butterfly", 6), ("tree", 6)])
+def test_a_hop_of_an_allreduce_takes_one_latency(kind, hops):
+    async def end(rounds):
+        app = allreduce.app(nn.Linear(100, 100), [make_data(4)] * 8, test=make_data(4), rounds=rounds, kind=kind)
+        async with rc.simulation(app, network=NetworkModel(access=lambda _: AccessLine(latency_s=0.05))) as sim:
+            return (await sim.finished()).metrics[-1].time_s
+
+    step_s = (rc.simulate(lambda: end(3)) - rc.simulate(lambda: end(1))) / 2
+    assert step_s == pytest.approx(0.1 * (hops + 3), abs=0.01)  # the last acknowledgement, and the coordinator's call
+
+
+def test_an_allreduce_ends_if_its_chunks_are_refused():
+    class Picky(allreduce.RingAllReduce):
+        parts = rc.Inbox(PartialSum, key=lambda part: part.no_such_field)
+
+    app = allreduce.app(nn.Linear(100, 100), [make_data(4)] * 3, test=make_data(4), rounds=1, aggregator=Picky)
+    with pytest.raises(rc.errors.ApplicationFailed, match="no_such_field"):
+        rc.run_sync(app, engine="sim")
 
 
 @pytest.mark.simulation

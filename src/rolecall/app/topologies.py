@@ -109,7 +109,7 @@ def parse_changing(topology: str) -> tuple[str, Any] | None:
     return (name, next(iter(_parsed(topology).arguments), None)) if name in ("dynamic", "knn") else None
 
 
-def list_pairs(graph: Any) -> list[tuple[Any, Any]]:
+def list_pairs(graph: Any, *, keeps_directions: bool = False) -> list[tuple[Any, Any]]:
     """Return the edges of a networkx graph, a mapping of members to their neighbours, or an iterable of pairs."""
     weights: list[Any] = []
     is_networkx = isinstance(graph, getattr(sys.modules.get("networkx"), "Graph", ()))
@@ -124,7 +124,7 @@ def list_pairs(graph: Any) -> list[tuple[Any, Any]]:
     except (TypeError, ValueError):
         hint = "Give a name such as 'ring', a path, a networkx graph, or pairs of names or zero-based numbers"
         raise ConfigError("topology", f"this {type(graph).__name__} is not a list of edges", hint=hint) from None
-    if graph.is_directed() if is_networkx else isinstance(graph, Mapping):
+    if not keeps_directions and (graph.is_directed() if is_networkx else isinstance(graph, Mapping)):
         warn_of_directions(pairs)
     if any(isinstance(weight, Real) and weight != 1 for weight in weights):
         cure = "A packaged architecture has its own rule for weights; give them to your own roles as an option"

@@ -200,6 +200,24 @@ class InboxEnd(ABC, Generic[M]):
     def __len__(self) -> int: ...
 
 
+class Delivery(ABC):
+    """A message that has been sent to some inboxes, and that its sender need not wait for."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    async def wait(self) -> None:
+        """Wait as `Group.put` does."""
+
+    @abstractmethod
+    def withdraw(self) -> None:
+        """Take the message back from the receivers that have not admitted it."""
+
+    @abstractmethod
+    def on_error(self, callback: Callable[[BaseException], None]) -> None:
+        """Have a function called with the error of each receiver that does not get the message."""
+
+
 class Replies(Mapping[RoleId, T_co]):
     """The answers to a group call by role, in the group's order.
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, cast, get_args
 
 import msgspec
 
 from rolecall.core.channels import Bound, Inbox
-from rolecall.core.endpoints import Endpoint, EventOverflow, GroupCall, InboxEnd, Subscription, TopicEnd
+from rolecall.core.endpoints import Delivery, Endpoint, EventOverflow, GroupCall, InboxEnd, Subscription, TopicEnd
 from rolecall.core.errors import RelationshipError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import MetricValue
@@ -232,10 +232,10 @@ class Group(Generic[Role_co]):
         Raises:
             RoleLost: a member is gone. The others still receive the message.
         """
-        await self._offer(inbox, item)()
+        await self._offer(inbox, item).wait()
 
-    def _offer(self: Group[RoleT], inbox: Callable[[RoleT], _Puttable[M]], item: M) -> Callable[[], Awaitable[None]]:
-        """Send as `put` does, and return a function for its wait."""
+    def _offer(self: Group[RoleT], inbox: Callable[[RoleT], _Puttable[M]], item: M) -> Delivery:
+        """Send as `put` does, without waiting."""
         return self._host.group_offer(self._relationship, self._ids, self._channel_name(inbox), item)
 
     def subscribe(
@@ -343,10 +343,8 @@ class Host(Protocol):
     def leave(self) -> None:
         """End the role."""
 
-    def group_offer(
-        self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any
-    ) -> Callable[[], Awaitable[None]]:
-        """Send one message to the inbox of several members; return a function that waits until all have admitted it."""
+    def group_offer(self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any) -> Delivery:
+        """Send one message to the inbox of several members."""
 
     def subscribe(
         self,

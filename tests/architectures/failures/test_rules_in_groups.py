@@ -51,6 +51,26 @@ def test_trimming_keeps_its_tolerance_when_a_client_fails(builder, options, is_l
     assert fixed.results == pytest.approx([4.5, 4, 4, 4])
 
 
+class TwoOutliers(Transform):
+    def on_client(self, change, context):
+        return change * 0 + [0, 1, 2, 3, 4, 5, 6, 1000, 1000, 7][int(context.client.removeprefix("client")) - 1]
+
+
+def test_trimming_keeps_its_tolerance_when_a_client_returns_in_the_first_round_of_a_restarted_server():
+    app = build(fedavg, TwoOutliers(), clients=10, rounds=3, devices=0.005, rule=TrimmedMean(0.2))
+
+    async def main():
+        async with rc.simulation(app, on_failure="rerun", heartbeat_timeout_s=2) as sim:
+            await sim.until(lambda: sum("accuracy" in metric.values for metric in sim.metrics) == 2, within_s=999)
+            sim.at(sim.time_s + 0.1).crash("client10", how="reset", for_s=80)
+            sim.at(sim.time_s + 0.1).crash("server", how="reset")
+            return await sim.finished()
+
+    history = rc.simulate(main, seed=1)
+    assert history.last("clients") == 9
+    assert history.final.flat == pytest.approx(4.5 + 4.5 + 4, abs=0.2)  # plus the initial weights
+
+
 def test_cell_trims_as_before_once_it_has_given_back_adopted_devices():
     fixed = Fixed(lambda number, round: [0, 1, 2, 10, 100][(number - 1) % 5])
     app = build(hfl, fixed, clients=10, rounds=14, steps=1, lr=1.0, devices=1, rule=TrimmedMean(0.2))

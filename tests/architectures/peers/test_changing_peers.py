@@ -11,6 +11,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import adpsgd, allreduce, dpsgd, edgegossip, epidemic, gossip, gossip_pga, wagma
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import LogisticRegression, Transform, TrimmedMean
 
 
@@ -155,3 +156,9 @@ def test_passive_node_that_nobody_asks_is_reported(caplog):
     assert [each.name for each in caplog.records if "has averaged with no neighbour" in each.message] == [
         "rolecall.role.node10/aggregator"
     ]
+
+
+def test_epidemic_does_not_warn_of_the_directions_that_it_uses(caplog):
+    forget_warnings()
+    rc.run_sync(epidemic.app(LogisticRegression, "digits", clients=6, mode="local", fanout=2, rounds=2), engine="sim")
+    assert "directions" not in caplog.text

@@ -12,6 +12,7 @@ import anyio
 
 import rolecall as rc
 from rolecall.core.context import Priority, prioritized
+from rolecall.core.endpoints import Delivery, InboxEnd
 from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import RESTARTING
@@ -39,6 +40,11 @@ def _get_host(role: rc.Role) -> Any:
     return role._host  # pyright: ignore[reportPrivateUsage]
 
 
+def offer(group: rc.Group[Any], inbox: Callable[[Any], InboxEnd[T]], message: T) -> Delivery:
+    """Send a message as `Group.put` does, without waiting for its arrival."""
+    return group._offer(inbox, message)  # pyright: ignore[reportPrivateUsage]
+
+
 def warn_once(role: rc.Role, key: object, text: str, *args: object) -> None:
     """Log a warning, unless the role has logged one with this `text` and `key`."""
     if (text, key) not in (seen := vars(role).setdefault("_warned_once", set())):
@@ -57,7 +63,8 @@ def warn_of_lost_state(role: rc.Role, has_state: object) -> None:
     if role.id in node.reset_roles and has_state:
         node.reset_roles = tuple(other for other in node.reset_roles if other != role.id)
         lost = "context.state, personal model or layers, or kept optimizer"
-        role.logger.warning('%s has restarted without its %s. Restore them with on_failure="rerun".', role.id, lost)
+        cure = 'With on_failure="rerun", they are restored once a round has saved them'
+        role.logger.warning("%s has restarted without its %s. %s.", role.id, lost, cure)
 
 
 def is_newcomer(role: rc.Role) -> bool:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from rolecall.core.channels import MAILBOX_BYTES
-from rolecall.core.endpoints import EventOverflow
+from rolecall.core.endpoints import Delivery, EventOverflow
 from rolecall.core.errors import RoleLost, pass_interrupt
 from rolecall.core.ids import RoleId
 from rolecall.core.notices import warn_once
@@ -49,17 +49,42 @@ async def admitted(waiting: Sequence[QueueAdmission]) -> None:
         raise min(errors, key=lambda error: isinstance(error, RoleLost))
 
 
-def admitted_later(waiting: Sequence[QueueAdmission], lost: Sequence[Exception]) -> Callable[[], Awaitable[None]]:
-    """Return a function that waits as `admitted` does, and then raises the first of `lost`; it need not be called."""
+class InboxDelivery(Delivery):
+    """The waits of one message for room in several inboxes, and the errors of receivers that were gone already."""
 
-    async def wait() -> None:
-        await admitted(waiting)
-        if lost:
-            raise lost[0]
+    __slots__ = ("_lost", "_waiting")
 
-    for admission in waiting:
-        admission.future.add_done_callback(_heard)
-    return wait
+    def __init__(self, waiting: Sequence[QueueAdmission], lost: Sequence[Exception]) -> None:
+        self._waiting, self._lost = waiting, lost
+        for admission in waiting:
+            admission.future.add_done_callback(partial(_let_go, admission))
+
+    async def wait(self) -> None:
+        await admitted(self._waiting)
+        if self._lost:
+            raise self._lost[0]
+
+    def withdraw(self) -> None:
+        for admission in self._waiting:
+            if not admission.future.done():
+                admission.withdraw()
+
+    def on_error(self, callback: Callable[[BaseException], None]) -> None:
+        def report(future: asyncio.Future[None]) -> None:
+            if not future.cancelled() and (error := future.exception()) is not None:
+                callback(error)
+
+        for error in self._lost:
+            callback(error)
+        for admission in self._waiting:
+            admission.future.add_done_callback(report)
+
+
+def _let_go(admission: QueueAdmission, future: asyncio.Future[None]) -> None:
+    """Free the payload of a message that has been answered, which `withdraw` refers to."""
+    if not future.cancelled():
+        future.exception()  # nobody may wait for it
+        admission.withdraw = lambda: None
 
 
 def _heard(future: asyncio.Future[None]) -> None:

@@ -13,10 +13,11 @@ import numpy as np
 import numpy.typing as npt
 
 import rolecall as rc
-from rolecall.architectures.base.host import merging, record_wait
+from rolecall.architectures.base.host import merging, offer, record_wait
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.exchange import drop_messages
 from rolecall.architectures.base.tolerance import without_waiting
+from rolecall.core.endpoints import Delivery
 from rolecall.core.errors import CallerError, WrongType
 from rolecall.core.tensors import Tensors
 
@@ -40,6 +41,24 @@ def _make_key(step: int, hop: int, formation: int) -> tuple[int, ...]:
     return (step, hop, formation) if formation else (step, hop)
 
 
+class _Sending:
+    """The chunks that one sum has sent. Waiting for each acknowledgement would double the latency of a hop."""
+
+    def __init__(self) -> None:
+        self.scope = anyio.CancelScope()
+        self.deliveries: list[Delivery] = []
+        self.error: BaseException | None = None
+
+    def add(self, delivery: Delivery) -> None:
+        self.deliveries.append(delivery)
+        delivery.on_error(self._fail)
+
+    def _fail(self, error: BaseException) -> None:
+        if not self.scope.cancel_called:  # else the members would wait for each other
+            self.error = error
+            self.scope.cancel()
+
+
 class AllReduceAggregator(rc.Role):
     """Sums vectors with the other members, with bitwise identical results; subclasses define the algorithm.
 
@@ -56,6 +75,7 @@ class AllReduceAggregator(rc.Role):
     _summing: tuple[int, int] | None = None  # the formation and the step
     _aborted: tuple[tuple[int, int], rc.RoleId, rc.RoleId] | None = None  # likewise, a lost member, and who lost it
     _partner: rc.RoleId | None = None  # of the last hop
+    _sending: _Sending | None = None
     _kept_in_moves = ("_formation", "_formed")
 
     def _pack_for_move(self) -> dict[str, Any]:
@@ -90,11 +110,17 @@ class AllReduceAggregator(rc.Role):
         summing = self._summing = (self._formation, step)
         if lost is None and self._aborted is not None and self._aborted[0] == summing and self._aborted[1] in ring:
             lost = self._aborted[1]
+        sending = self._sending = _Sending()
         try:
-            with anyio.CancelScope() as self.reducing:
+            with sending.scope as self.reducing:
                 if lost is None:
                     self._among = None if among is None else self.members.only(among)
-                    return await self._average(mine, step, weight)
+                    mean = await self._average(mine, step, weight)
+                    for delivery in sending.deliveries:
+                        await delivery.wait()
+                    return mean
+            if sending.error is not None:
+                raise sending.error
             who = rc.RoleId(str(lost or self.lost))
             by = self._aborted[2] if self._aborted is not None and who in self.members else self.id
             cause = f"it has ended, or the link between {by.home} and {who.home} is broken"
@@ -105,6 +131,10 @@ class AllReduceAggregator(rc.Role):
                 told = without_waiting(present_among(self.members.others, ring))
                 await told.call(AllReduceAggregator.abort_sum, summing[0], step, rc.RoleId(error.role))
             raise
+        finally:
+            self._sending = None
+            for delivery in sending.deliveries:
+                delivery.withdraw()
 
     @rc.service(concurrent=True, allow="members")
     async def abort_sum(self, formation: int, step: int, lost: rc.RoleId) -> None:
@@ -172,9 +202,14 @@ class AllReduceAggregator(rc.Role):
         return self.ring.rank(self.id)
 
     async def send(self, rank: int, step: int, hop: int, data: Vector, of: Vector) -> None:
-        """Send a chunk of a sum to the member of this rank; `of` is the whole vector."""
+        """Send a chunk, which must not change afterwards, to the member of this rank; `of` is the whole vector."""
         self._partner = self.ring.ids[rank % len(self.ring)]
-        await self.ring.at(rank).parts.put(PartialSum(step, hop, of.size, data, self._formation))
+        part = PartialSum(step, hop, of.size, data, self._formation)
+        delivery = offer(self.ring.only([self._partner]), AllReduceAggregator.parts, part)
+        if self._sending is None:  # `total` was called outside of `reduce`
+            await delivery.wait()
+        else:
+            self._sending.add(delivery)
 
     async def receive(self, rank: int, step: int, hop: int, of: Vector) -> Vector:
         """Wait for the chunk from the member of this rank; raise `WrongType` if its vector has another length."""

@@ -164,7 +164,7 @@ class RejoiningReplica(Replica):
             return None
         if found.params is None and found.round and not self.model_round and getattr(self, "secure", None):
             text = "under secure= it skips to round %d with its initial model, which sets its neighbours back. %s."
-            self.logger.warning(text, found.round, 'After a restart, on_failure="rerun" would restore its own')
+            self.logger.warning(text, found.round, 'With on_failure="rerun", a restart restores its latest snapshot')
         last_round = await self.agree_on_skipping(found.round)
         await self.adopt_model(msgspec.structs.replace(found, params=params))
         self.state.downloaded_round = last_round

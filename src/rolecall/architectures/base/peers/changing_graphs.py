@@ -76,7 +76,7 @@ class ChangingGraph:
         names, where = MemberNames(self.members), f"the topology of round {round}"
         receivers = {member: set[rc.RoleId]() for member in self.members}
         senders = {member: set[rc.RoleId]() for member in self.members} if self.is_directed else receivers
-        for pair in list_pairs(graph):
+        for pair in list_pairs(graph, keeps_directions=self.is_directed):
             one, other = (rc.RoleId(names.find(str(end), where)) for end in pair)
             if one != other:
                 receivers[one].add(other)

@@ -12,8 +12,9 @@ import anyio
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.host import offer
 from rolecall.architectures.base.tolerance import Tolerant
-from rolecall.core.endpoints import Endpoint, InboxEnd
+from rolecall.core.endpoints import Delivery, Endpoint, InboxEnd
 from rolecall.core.groups import Late
 from rolecall.wire import LimitExceeded, decode, encode
 
@@ -86,7 +87,7 @@ class RoundExchange(PeerCaller):
     peer_messages = rc.Inbox(PeerMessage, key=lambda message: _Key(message.round, message.phase))
     _sent_round = -1
     _sent_s = 0.0
-    _sending: tuple[Callable[[], Awaitable[None]], ...] = ()
+    _sending: tuple[Delivery, ...] = ()
     _wait: anyio.CancelScope | None = None
 
     async def exchange(
@@ -142,30 +143,30 @@ class RoundExchange(PeerCaller):
         messages = list(messages)
         for _, message in messages:
             self._check_sent(message)
-        waits = [self._in_step(to, round)._offer(inbox, message) for to, message in messages]  # pyright: ignore[reportPrivateUsage]
-        self._sending = (*self._sending, *waits)
+        for to, message in messages:
+            self._sending += (offer(self._in_step(to, round), inbox, message),)
         self._sent_s = anyio.current_time()
 
     async def _finish_sending(self) -> None:
         """Wait until the receivers have the messages; withdraw those that take longer than `deadline_s`."""
         if not self._sending:
             return
-        waits, round, self._sending = self._sending, self._sent_round, ()
+        sent, round, self._sending = self._sending, self._sent_round, ()
 
-        async def finish(wait: Callable[[], Awaitable[None]]) -> None:
+        async def finish(delivery: Delivery) -> None:
             try:
-                await wait()
+                await delivery.wait()
             except rc.errors.RoleLost as lost:  # the others have it
                 self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
 
         # The inbox of a peer that hangs is full after a while. A needless cancel scope would slow down small rounds.
         with nullcontext() if self.deadline_s is None else anyio.CancelScope(deadline=self._sent_s + self.deadline_s):
-            if len(waits) == 1:
-                await finish(waits[0])
+            if len(sent) == 1:
+                await finish(sent[0])
                 return
             async with anyio.create_task_group() as tasks:
-                for wait in waits:
-                    tasks.start_soon(finish, wait)
+                for delivery in sent:
+                    tasks.start_soon(finish, delivery)
 
     async def safe_point(self) -> None:
         await self._finish_sending()

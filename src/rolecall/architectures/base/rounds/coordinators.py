@@ -153,6 +153,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     _most_called = 0
     """The largest number of clients that a round has called."""
     _has_called: bool = False
+    _clients_at_start = 0
     _kept_in_snapshots = ("_most_called",)
     _kept_in_moves = ("_has_called",)
     _listed: tuple[tuple[rc.RoleId, ...], list[rc.RoleId], list[rc.RoleId]] | None = None
@@ -234,6 +235,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         is_watched = has_transforms(self, "on_result") or not self._has_watched_aggregator
         is_watched &= hasattr(self._aggregator, "begin_round")
         empty_rounds = self._empty_rounds
+        self._clients_at_start = len(self.clients)
         if is_watched:
             await self._tell_aggregator(lambda: self._aggregator.begin_round(round))
         merged = await super()._run_round(round, params)
@@ -254,7 +256,8 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
         called = len(good) + len(failures)
         if not self._has_called:  # a resumed run may select fewer on purpose
-            self._most_called = min(self._most_called, called + self._most_clients - len(self.clients))
+            absent = self._most_clients - min(self._clients_at_start, len(self.clients))
+            self._most_called = min(self._most_called, called + absent)
         self._most_called, self._has_called = max(self._most_called, called), True
         super()._close_round(good, failures, round)
 
