@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+import anyio
 import numpy as np
 import pytest
 from torch import nn
@@ -33,8 +36,9 @@ class Overlapping(Peer):
 
     async def one_round(self, params, round):
         others = self.everyone.others
-        await self.send_value(params, round, to=others)
-        trained = await self.run_local_steps(params, round)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(partial(self.send_value, params, round, to=others))
+            trained = await self.run_local_steps(params, round)
         received = await self.receive_values(rc.Tensors, round, sources=others)
         assert len(received) == 3
         return rc.Tensors.mean([trained, *received.values()])
@@ -83,6 +87,21 @@ def test_a_hop_of_an_allreduce_takes_one_latency(kind, hops):
 
     step_s = (rc.simulate(lambda: end(3)) - rc.simulate(lambda: end(1))) / 2
     assert step_s == pytest.approx(0.1 * (hops + 3), abs=0.01)  # the last acknowledgement, and the coordinator's call
+
+
+def test_an_allreduce_of_the_user_may_write_to_a_chunk_that_it_has_sent():
+    class Doubling(allreduce.RingAllReduce):
+        async def total(self, vector, step):
+            result = vector.copy()
+            for hop in range(2):
+                await self.send(self.rank ^ (1 << hop), step, hop, result, vector)
+                result += await self.receive(self.rank ^ (1 << hop), step, hop, vector)
+            return result
+
+    model, data = nn.Linear(100, 100), [make_data(size) for size in range(4, 8)]
+    apps = (allreduce.app(model, data, test=make_data(4), rounds=2, **own) for own in ({}, {"aggregator": Doubling}))
+    ring, doubling = (rc.run_sync(app, engine="sim", seed=1) for app in apps)
+    assert all(found.flat == pytest.approx(ring.final.flat, abs=1e-6) for found in doubling.models.values())
 
 
 def test_an_allreduce_ends_if_its_chunks_are_refused():

@@ -9,7 +9,7 @@ are symmetric, so mixing preserves the mean of all models.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, Unpack
 
@@ -119,10 +119,19 @@ class DPSGDNode(SharingPeer, GraphPeer):
     _heard: tuple[rc.RoleId, ...] | None = None
     _late: tuple[rc.RoleId, ...] = ()
     """Those who missed an earlier mixing of this round, whose messages must not count for a further one."""
+    _arrivals: list[Callable[[], Awaitable[None]]] | None = None
+    """Takes the waits of `share`, if the model is to travel while the node trains."""
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
-        mine = await self.share(params, round)
+        arrivals: list[Callable[[], Awaitable[None]]] = []
+        self._arrivals = None if has_own_hook(type(self), "send_messages") else arrivals
+        try:
+            mine = await self.share(params, round)
+        finally:
+            self._arrivals = None
         trained = await self.run_local_steps(params, round)
+        for arrived in arrivals:
+            await arrived()
         received = await self.received(round, params)
         return await merging(self, params, carried, await self.combine_models(mine, received), mine.params, trained)
 
@@ -140,7 +149,10 @@ class DPSGDNode(SharingPeer, GraphPeer):
         neighbours = await self.neighbours_in(round)
         mine = SharedModel(round, params, len(neighbours))
         sent = mine if encoded is None else EncodedSharedModel(round, NO_TENSORS, mine.degree, encoded)
-        await self.send_messages(DPSGDNode.models, [(neighbours, sent)], round)
+        if self._arrivals is None:
+            await self.send_messages(DPSGDNode.models, [(neighbours, sent)], round)
+        else:
+            self._arrivals.append(self._start_sending(DPSGDNode.models, [(neighbours, sent)], round))
         return mine
 
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:

@@ -16,7 +16,7 @@ import rolecall as rc
 from rolecall.architectures.base.host import merging, offer, record_wait
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.exchange import drop_messages
-from rolecall.architectures.base.tolerance import without_waiting
+from rolecall.architectures.base.tolerance import has_own_hook, without_waiting
 from rolecall.core.endpoints import Delivery
 from rolecall.core.errors import CallerError, WrongType
 from rolecall.core.tensors import Tensors
@@ -110,7 +110,9 @@ class AllReduceAggregator(rc.Role):
         summing = self._summing = (self._formation, step)
         if lost is None and self._aborted is not None and self._aborted[0] == summing and self._aborted[1] in ring:
             lost = self._aborted[1]
-        sending = self._sending = _Sending()
+        sending = _Sending()
+        # An algorithm of the user's may write to a chunk once `send` has returned.
+        self._sending = None if has_own_hook(type(self), "total", "butterfly", "send") else sending
         try:
             with sending.scope as self.reducing:
                 if lost is None:
@@ -202,11 +204,11 @@ class AllReduceAggregator(rc.Role):
         return self.ring.rank(self.id)
 
     async def send(self, rank: int, step: int, hop: int, data: Vector, of: Vector) -> None:
-        """Send a chunk, which must not change afterwards, to the member of this rank; `of` is the whole vector."""
+        """Send a chunk of a sum to the member of this rank; `of` is the whole vector."""
         self._partner = self.ring.ids[rank % len(self.ring)]
         part = PartialSum(step, hop, of.size, data, self._formation)
         delivery = offer(self.ring.only([self._partner]), AllReduceAggregator.parts, part)
-        if self._sending is None:  # `total` was called outside of `reduce`
+        if self._sending is None:
             await delivery.wait()
         else:
             self._sending.add(delivery)

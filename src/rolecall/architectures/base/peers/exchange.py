@@ -86,8 +86,6 @@ class RoundExchange(PeerCaller):
 
     peer_messages = rc.Inbox(PeerMessage, key=lambda message: _Key(message.round, message.phase))
     _sent_round = -1
-    _sent_s = 0.0
-    _sending: tuple[Delivery, ...] = ()
     _wait: anyio.CancelScope | None = None
 
     async def exchange(
@@ -107,7 +105,7 @@ class RoundExchange(PeerCaller):
         return await self.receive_values(type(value), round, sources=to if sources is None else sources, phase=phase)
 
     async def send_value(self, value: object, round: int, *, to: rc.Group[Any], phase: str = "") -> None:
-        """Send without receiving (the first half of `exchange`); the value travels while the peer computes."""
+        """Send without receiving (the first half of `exchange`), and wait until the value has arrived."""
         await self.send_messages(RoundExchange.peer_messages, [(to, PeerMessage(round, phase, value))], round)
 
     async def send_values(
@@ -133,26 +131,21 @@ class RoundExchange(PeerCaller):
     async def send_messages(
         self, inbox: Callable[[Any], InboxEnd[M]], messages: Iterable[tuple[rc.Group[Any], M]], round: int
     ) -> None:
-        """Send each message to an inbox of its receivers. For peers that declare their own inbox, keyed by round.
+        """Put each message into an inbox of its receivers. For peers that declare their own inbox, keyed by round."""
+        await self._start_sending(inbox, messages, round)()
 
-        The messages travel while the peer computes. It waits for their arrival in `collect_messages` or `safe_point`.
-        """
-        if round != self._sent_round:
-            await self._finish_sending()
+    def _start_sending(
+        self, inbox: Callable[[Any], InboxEnd[M]], messages: Iterable[tuple[rc.Group[Any], M]], round: int
+    ) -> Callable[[], Awaitable[None]]:
+        """Send as `send_messages` does, and return a function that waits until the messages have arrived."""
         self._sent_round = round
         messages = list(messages)
         for _, message in messages:
             self._check_sent(message)
-        for to, message in messages:
-            self._sending += (offer(self._in_step(to, round), inbox, message),)
-        self._sent_s = anyio.current_time()
+        sent = [offer(self._in_step(to, round), inbox, message) for to, message in messages]
+        return partial(self._finish_sending, sent, round, anyio.current_time())
 
-    async def _finish_sending(self) -> None:
-        """Wait until the receivers have the messages; withdraw those that take longer than `deadline_s`."""
-        if not self._sending:
-            return
-        sent, round, self._sending = self._sending, self._sent_round, ()
-
+    async def _finish_sending(self, sent: list[Delivery], round: int, began_s: float) -> None:
         async def finish(delivery: Delivery) -> None:
             try:
                 await delivery.wait()
@@ -160,17 +153,13 @@ class RoundExchange(PeerCaller):
                 self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
 
         # The inbox of a peer that hangs is full after a while. A needless cancel scope would slow down small rounds.
-        with nullcontext() if self.deadline_s is None else anyio.CancelScope(deadline=self._sent_s + self.deadline_s):
+        with nullcontext() if self.deadline_s is None else anyio.CancelScope(deadline=began_s + self.deadline_s):
             if len(sent) == 1:
                 await finish(sent[0])
                 return
             async with anyio.create_task_group() as tasks:
                 for delivery in sent:
                     tasks.start_soon(finish, delivery)
-
-    async def safe_point(self) -> None:
-        await self._finish_sending()
-        await super().safe_point()
 
     async def collect_messages(
         self,
@@ -185,7 +174,6 @@ class RoundExchange(PeerCaller):
 
         At the deadline, `poll` takes the message of a source if it has arrived.
         """
-        await self._finish_sending()
         key = round if phase is None else _Key(round, phase)
         expected, buffer = list(sources), cast(Any, inbox).buffer
         due_s = inf if self.deadline_s is None else anyio.current_time() + self.deadline_s

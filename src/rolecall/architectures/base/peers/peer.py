@@ -42,7 +42,6 @@ class Peer(RejoiningReplica, RoundExchange):
                 await self.skip_round()
             else:
                 await self.finish_round(await self.one_round(self.params, self.state.round))
-        await self._finish_sending()
 
     @abstractmethod
     async def one_round(self, params: Tensors, round: int) -> Tensors:

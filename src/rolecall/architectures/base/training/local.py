@@ -49,7 +49,7 @@ class Minimizing(rc.Extension):
         return [OBJECTIVES, *cast(Any, super())._list_model_needs()]
 
     async def report(self, round: int, samples: int, *args: Any, **kwargs: Any) -> None:
-        if samples > getattr(self, "_restored_samples", 0):  # a peer may report only its work from before a restart
+        if samples > vars(self).pop("_restored_samples", 0):  # a peer may report only work from before its restart
             require_objectives_used(self)
         await cast(Any, super()).report(round, samples, *args, **kwargs)
 
