@@ -94,6 +94,16 @@ def test_only_the_peer_that_was_away_catches_up_and_it_ends_with_the_others(name
         assert len({vector.tobytes() for vector in models(history).values()}) == 1
 
 
+def test_a_run_ends_without_a_peer_that_is_frozen_for_good_but_not_yet_lost():
+    async def main():
+        async with rc.simulation(build_peers("dpsgd", deadline_s=3.0), heartbeat_timeout_s=4000) as sim:
+            sim.at(2.5).pause("node3")
+            return await sim.finished()
+
+    history = rc.simulate(main, seed=SEED, threads="inline", instant_steps=100_000)
+    assert {node for node, round in logged(history, "round") if round == ROUNDS} == {"node1", "node2", "node4"}
+
+
 def test_neighbours_that_restart_together_from_different_rounds_do_not_wait_for_each_other():
     faults = Crash("node1", for_s=3.0, how="reset"), Crash("node2", for_s=3.0, how="reset", state="kept")
     history = simulate(build_peers("dpsgd"), *faults)

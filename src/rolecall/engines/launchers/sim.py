@@ -248,7 +248,11 @@ class WorldEngine(LocalEngine):
     async def _as_node(self, node: str, work: Coroutine[Any, Any, T]) -> T:
         loop = self.world.loop
         task: asyncio.Task[T] = loop.create_task(work, name=f"agent of {node}", context=loop.context(node))
-        return await task
+        try:
+            # A caller that gives up must not wait for a paused node. Elsewhere, a shield would reorder seeded runs.
+            return await (asyncio.shield(task) if loop.scheduler.is_paused(node) else task)
+        finally:
+            task.cancel()
 
     async def bind(self, nodes: Iterable[str], roles: Mapping[str, Iterable[RoleId]]) -> None:
         """See `Connections`; nodes ask the world for roles when they need them."""
