@@ -1,4 +1,4 @@
-"""The virtual time of rounds, compared with what the manual says that computing and sending cost."""
+"""The virtual time of rounds, compared with what the manual says, and the sends that a round does not wait for."""
 
 from __future__ import annotations
 

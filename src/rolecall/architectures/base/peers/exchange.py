@@ -143,9 +143,9 @@ class RoundExchange(PeerCaller):
         for _, message in messages:
             self._check_sent(message)
         sent = [offer(self._in_step(to, round), inbox, message) for to, message in messages]
-        return partial(self._finish_sending, sent, round, anyio.current_time())
+        return partial(self._finish_sending, sent, round)
 
-    async def _finish_sending(self, sent: list[Delivery], round: int, began_s: float) -> None:
+    async def _finish_sending(self, sent: list[Delivery], round: int) -> None:
         async def finish(delivery: Delivery) -> None:
             try:
                 await delivery.wait()
@@ -153,7 +153,7 @@ class RoundExchange(PeerCaller):
                 self.leave_out({rc.RoleId(lost.role): lost}, round + 1)
 
         # The inbox of a peer that hangs is full after a while. A needless cancel scope would slow down small rounds.
-        with nullcontext() if self.deadline_s is None else anyio.CancelScope(deadline=began_s + self.deadline_s):
+        with nullcontext() if self.deadline_s is None else anyio.move_on_after(self.deadline_s):
             if len(sent) == 1:
                 await finish(sent[0])
                 return
