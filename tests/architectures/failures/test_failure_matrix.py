@@ -29,7 +29,6 @@ SAMPLE = {
     "coordinator dies": ["fedbuff"],
 }
 KNOWN_MISSES = {
-    "peers-adpsgd-partition_heals-10": "0.949, undisturbed 0.918",
     "peers-epidemic-timeout-node1_node2-2s-5": "0.901, undisturbed 0.935",
     "peers-epidemic-timeout-node1_node2-2s-8": "0.913, undisturbed 0.949",
 }
