@@ -200,7 +200,7 @@ class InboxEnd(ABC, Generic[M]):
     def __len__(self) -> int: ...
 
 
-class Delivery(ABC):
+class SentMessage(ABC):
     """A message that has been sent to some inboxes, and that its sender need not wait for."""
 
     __slots__ = ()

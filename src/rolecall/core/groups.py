@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, Proto
 import msgspec
 
 from rolecall.core.channels import Bound, Inbox
-from rolecall.core.endpoints import Delivery, Endpoint, EventOverflow, GroupCall, InboxEnd, Subscription, TopicEnd
+from rolecall.core.endpoints import Endpoint, EventOverflow, GroupCall, InboxEnd, SentMessage, Subscription, TopicEnd
 from rolecall.core.errors import RelationshipError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import MetricValue
@@ -234,7 +234,7 @@ class Group(Generic[Role_co]):
         """
         await self._offer(inbox, item).wait()
 
-    def _offer(self: Group[RoleT], inbox: Callable[[RoleT], _Puttable[M]], item: M) -> Delivery:
+    def _offer(self: Group[RoleT], inbox: Callable[[RoleT], _Puttable[M]], item: M) -> SentMessage:
         """Send as `put` does, without waiting."""
         return self._host.group_offer(self._relationship, self._ids, self._channel_name(inbox), item)
 
@@ -343,7 +343,7 @@ class Host(Protocol):
     def leave(self) -> None:
         """End the role."""
 
-    def group_offer(self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any) -> Delivery:
+    def group_offer(self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any) -> SentMessage:
         """Send one message to the inbox of several members."""
 
     def subscribe(

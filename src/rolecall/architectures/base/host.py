@@ -12,7 +12,7 @@ import anyio
 
 import rolecall as rc
 from rolecall.core.context import Priority, prioritized
-from rolecall.core.endpoints import Delivery, InboxEnd
+from rolecall.core.endpoints import InboxEnd, SentMessage
 from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import RESTARTING
@@ -40,7 +40,7 @@ def _get_host(role: rc.Role) -> Any:
     return role._host  # pyright: ignore[reportPrivateUsage]
 
 
-def offer(group: rc.Group[Any], inbox: Callable[[Any], InboxEnd[T]], message: T) -> Delivery:
+def offer(group: rc.Group[Any], inbox: Callable[[Any], InboxEnd[T]], message: T) -> SentMessage:
     """Send a message as `Group.put` does, without waiting for its arrival."""
     return group._offer(inbox, message)  # pyright: ignore[reportPrivateUsage]
 

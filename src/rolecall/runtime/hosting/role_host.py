@@ -20,7 +20,7 @@ from rolecall.core.annotations import signature_of, type_name
 from rolecall.core.channels import Bound, ChannelOptions, Inbox
 from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.declarations import declarations
-from rolecall.core.endpoints import Delivery, EventOverflow, GroupCall, Subscription, TaskHandle
+from rolecall.core.endpoints import EventOverflow, GroupCall, SentMessage, Subscription, TaskHandle
 from rolecall.core.errors import CallerError, ConfigError, NotAllowed, RelationshipError, RolecallError, RoleLost
 from rolecall.core.groups import Group, Within
 from rolecall.core.ids import RoleId
@@ -63,7 +63,7 @@ from rolecall.runtime.messaging.directory import NATIVE
 from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
 from rolecall.runtime.messaging.failures import contained
 from rolecall.runtime.messaging.mailbox import Mailbox
-from rolecall.runtime.messaging.queues import InboxDelivery
+from rolecall.runtime.messaging.queues import InboxMessage
 from rolecall.runtime.messaging.topics import LocalInbox, LocalTopic, QueueSubscription
 from rolecall.wire import size_bytes
 
@@ -479,7 +479,7 @@ class RoleInstance(ElementOwner):
             self.node.audit("deny", who=caller, channel=f"{self.id}.{channel}", why=f"not in {relationship!r}")
             raise NotAllowed(caller, f"{self.id}.{channel}", relationship)
 
-    def group_offer(self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any) -> Delivery:
+    def group_offer(self, attribute: str, ids: tuple[RoleId, ...], name: str, item: Any) -> SentMessage:
         """Send one message to the inbox of several members."""
         self.stop_if_replaced()
         inbox = declarations(self.relations.role_class(attribute)).inboxes[name]
@@ -491,7 +491,7 @@ class RoleInstance(ElementOwner):
                 waiting.append(self.node.directory.inbox(role, inbox).offer(self.id, item))
             except RoleLost as error:
                 lost.append(error)
-        return InboxDelivery([admission for admission in waiting if admission is not None], lost)
+        return InboxMessage([admission for admission in waiting if admission is not None], lost)
 
     def source_lost(self, role: RoleId, error: RoleLost) -> None:
         """Fail the readers that wait for a message of a role that has ended."""

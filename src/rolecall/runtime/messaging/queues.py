@@ -9,7 +9,7 @@ from functools import partial
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from rolecall.core.channels import MAILBOX_BYTES
-from rolecall.core.endpoints import Delivery, EventOverflow
+from rolecall.core.endpoints import EventOverflow, SentMessage
 from rolecall.core.errors import RoleLost, pass_interrupt
 from rolecall.core.ids import RoleId
 from rolecall.core.notices import warn_once
@@ -49,7 +49,7 @@ async def admitted(waiting: Sequence[QueueAdmission]) -> None:
         raise min(errors, key=lambda error: isinstance(error, RoleLost))
 
 
-class InboxDelivery(Delivery):
+class InboxMessage(SentMessage):
     """The waits of one message for room in several inboxes, and the errors of receivers that were gone already."""
 
     __slots__ = ("_lost", "_waiting")

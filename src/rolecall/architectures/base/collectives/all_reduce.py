@@ -17,7 +17,7 @@ from rolecall.architectures.base.host import merging, offer, record_wait
 from rolecall.architectures.base.peers.changing_graphs import present_among
 from rolecall.architectures.base.peers.exchange import drop_messages
 from rolecall.architectures.base.tolerance import has_own_hook, without_waiting
-from rolecall.core.endpoints import Delivery
+from rolecall.core.endpoints import SentMessage
 from rolecall.core.errors import CallerError, WrongType
 from rolecall.core.tensors import Tensors
 
@@ -46,10 +46,10 @@ class _Sending:
 
     def __init__(self) -> None:
         self.scope = anyio.CancelScope()
-        self.deliveries: list[Delivery] = []
+        self.deliveries: list[SentMessage] = []
         self.error: BaseException | None = None
 
-    def add(self, delivery: Delivery) -> None:
+    def add(self, delivery: SentMessage) -> None:
         self.deliveries.append(delivery)
         delivery.on_error(self._fail)
 

@@ -14,7 +14,7 @@ import msgspec
 import rolecall as rc
 from rolecall.architectures.base.host import offer
 from rolecall.architectures.base.tolerance import Tolerant
-from rolecall.core.endpoints import Delivery, Endpoint, InboxEnd
+from rolecall.core.endpoints import Endpoint, InboxEnd, SentMessage
 from rolecall.core.groups import Late
 from rolecall.wire import LimitExceeded, decode, encode
 
@@ -145,8 +145,8 @@ class RoundExchange(PeerCaller):
         sent = [offer(self._in_step(to, round), inbox, message) for to, message in messages]
         return partial(self._finish_sending, sent, round)
 
-    async def _finish_sending(self, sent: list[Delivery], round: int) -> None:
-        async def finish(delivery: Delivery) -> None:
+    async def _finish_sending(self, sent: list[SentMessage], round: int) -> None:
+        async def finish(delivery: SentMessage) -> None:
             try:
                 await delivery.wait()
             except rc.errors.RoleLost as lost:  # the others have it
