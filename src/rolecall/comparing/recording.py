@@ -71,7 +71,8 @@ class ComparedRecording:
         for point in points:
             values = {name: math.nan if (value := point.scores.get(name)) is None else value for name in names}
             clock = {"round": point.round or 0} if has_rounds else {}
-            self.record(Metric(point.time_s, RoleId(role), {**values, **clock, RUN_MODEL: True}))
+            counts = {**clock, "samples": point.samples}
+            self.record(Metric(point.time_s, RoleId(role), {**values, **counts, RUN_MODEL: True}))
         self._recording.directory.save_model(final)
         history = History(
             app=self._app, status="ok", metrics=[], returned={}, states={}, final=None, digest="", wall_s=wall_s

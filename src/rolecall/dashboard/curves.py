@@ -46,6 +46,8 @@ class _Point:
     low: float = math.inf
     high: float = -math.inf
     is_finite: bool = True
+    samples: int | None = None
+    """Those that a comparison has counted; other nodes may have reported more at the same virtual time."""
 
 
 @dataclass(slots=True)
@@ -65,6 +67,7 @@ class _Track:
         if point is None:
             point = self.points[x] = _Point()
         point.time_s = max(point.time_s, metric.time_s)
+        point.samples = _read_counted_samples(metric)
         if not abs(value) < _LARGEST:
             self.not_finite += 1
             point.is_finite = False  # the mean of the others would hide that one role has diverged
@@ -104,6 +107,8 @@ class CurveIndex:
         if isinstance(trained := metric.values.get("trained"), int) and 0 < trained < _LARGEST:
             self._trained[metric.time_s] += trained
         for name, value in metric.values.items():
+            if name == "samples" and _read_counted_samples(metric) is not None:
+                continue
             if name in CLOCKS or name in HELD_OUT or isinstance(value, bool) or not isinstance(value, int | float):
                 continue
             tracks = self._tracks.setdefault(name, {})
@@ -168,7 +173,9 @@ class CurveIndex:
         curve.note = " ".join(notes)
 
         def position(x: float) -> float:
-            time_s = line.points[x].time_s
+            time_s, samples = line.points[x].time_s, line.points[x].samples
+            if axis == "samples" and samples is not None:
+                return samples
             return x if axis == "round" else time_s if axis == "time" else count_at(time_s) or 0
 
         for group in groups:
@@ -208,6 +215,11 @@ class CurveIndex:
             return None if mean is None or deviation is None else (mean - deviation, mean + deviation)
 
         return "± one standard deviation over clients", around_mean
+
+
+def _read_counted_samples(metric: Metric) -> int | None:
+    samples = metric.values.get("samples") if metric.values.get(RUN_MODEL) is True else None
+    return samples if isinstance(samples, int) and 0 <= samples < _LARGEST else None
 
 
 def _surrounds(band: _Track, line: _Track) -> bool:
