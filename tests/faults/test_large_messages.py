@@ -133,7 +133,7 @@ async def test_a_call_that_is_given_up_while_it_asks_leaves_no_reservation(clust
         assert store.seen == [0, 1, 9]
         network = c.nodes["a"].network
         await until(lambda: not network._servers["b"]._requests)
-        assert c.instance("a/store").mailboxes["mixed"]._reserved == 0
+        assert not c.instance("a/store").mailboxes["mixed"]._reserved
 
 
 async def test_an_overloaded_channel_refuses_a_large_call_before_it_is_sent(cluster, until) -> None:

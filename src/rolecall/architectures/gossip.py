@@ -1,4 +1,4 @@
-"""Gossip learning (Hegedus, Danner, Jelasity 2019): no server, no common rounds, and no node waits for another.
+"""Gossip learning (Hegedus, Danner, Jelasity 2019): no server and no common rounds; a node waits only for its push.
 
 Every node has a model and its age, the number of updates it has seen. It repeatedly trains its model, pushes it to a
 neighbour, and merges the models that it has received, each weighted by its age:

@@ -133,3 +133,11 @@ async def test_peers_that_send_before_they_take_get_on_however_much_they_send() 
     full = inboxes["a"]
     assert full.offer(RoleId("b/peer"), "b", 80) is None
     assert full.offer(RoleId("b/peer"), "b", 80) is not None
+
+
+def test_a_payload_under_way_is_the_one_message_that_its_sender_may_add() -> None:
+    buffer: BoundedQueue[int] = BoundedQueue(10, capacity_bytes=100)
+    asked: list[str] = []
+    for name in ("a1", "a2", "b1", "a3", "b2"):
+        buffer.reserve(RoleId(f"{name[0]}/peer"), 80, lambda _, name=name: asked.append(name) is None)
+    assert asked == ["a1", "b1"]

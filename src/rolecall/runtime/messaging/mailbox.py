@@ -75,7 +75,8 @@ class Mailbox(CallTarget):
         """Messages that were given to the handler."""
         self.resident_from = 0
         """How many must have been handled before a worker stays; most clients of a population get only one."""
-        self._reserved = self._reserved_bytes = 0
+        self._reserved: dict[Callable[[bool], bool], int] = {}
+        self._reserved_bytes = 0
         self._remote_turn = True
 
     @property
@@ -145,14 +146,10 @@ class Mailbox(CallTarget):
         self._room_wanted[ready] = size
         self._admit_blocked()
 
-    def cancel_announcement(self, ready: Callable[[bool], bool]) -> None:
-        """Stop waiting for room for a message; call `admit_waiting` afterwards."""
+    def release(self, ready: Callable[[bool], bool]) -> None:
+        """End a reservation or the wait for one; call `admit_waiting` afterwards."""
         self._room_wanted.pop(ready, None)
-
-    def release(self, size: int) -> None:
-        """End a reservation: the message is here, or will not come; call `admit_waiting` afterwards."""
-        self._reserved -= 1
-        self._reserved_bytes -= size
+        self._reserved_bytes -= self._reserved.pop(ready, 0)
 
     def _has_room(self, invocation: Invocation) -> bool:
         if self.waiting and self.options.overflow == "latest":
@@ -160,7 +157,7 @@ class Mailbox(CallTarget):
         return self._fits(invocation.bytes)
 
     def _fits(self, size: int) -> bool:
-        count, options = len(self.waiting) + self._reserved, self.options
+        count, options = len(self.waiting) + len(self._reserved), self.options
         if count == 0:
             return True
         held = self.waiting_bytes + self._reserved_bytes
@@ -211,7 +208,7 @@ class Mailbox(CallTarget):
                 ready = next(iter(self._room_wanted))
                 size = self._room_wanted.pop(ready)
                 if ready(True):
-                    self._reserved += 1
+                    self._reserved[ready] = size
                     self._reserved_bytes += size
 
     # ------------------------------------------------------------------------------------------ serving

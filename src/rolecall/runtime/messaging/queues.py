@@ -82,8 +82,8 @@ class InboxMessage(SentMessage):
 
 def _let_go(admission: QueueAdmission, future: asyncio.Future[None]) -> None:
     """Free the payload of a message that has been answered, which `withdraw` refers to."""
+    _heard(future)
     if not future.cancelled():
-        future.exception()  # nobody may wait for it
         admission.withdraw = lambda: None
 
 
@@ -201,7 +201,8 @@ class BoundedQueue(Generic[M]):
         self._receipts: list[_Receipt[M]] = []
         self._announced: dict[Callable[[bool], bool], _Announced] = {}
         self._distant_turn = True
-        self._reserved = self._reserved_bytes = 0
+        self._reserved: dict[Callable[[bool], bool], _Announced] = {}
+        self._reserved_bytes = 0
 
     def __len__(self) -> int:
         return len(self._items)
@@ -229,7 +230,7 @@ class BoundedQueue(Generic[M]):
         return None
 
     def _has_room(self, size: int) -> bool:
-        waiting, held = len(self._items) + self._reserved, self._bytes + self._reserved_bytes
+        waiting, held = len(self._items) + len(self._reserved), self._bytes + self._reserved_bytes
         return waiting == 0 or (waiting < self.capacity and held + size <= self.capacity_bytes)
 
     def _admit(self, entry: _Entry[M]) -> None:
@@ -275,11 +276,11 @@ class BoundedQueue(Generic[M]):
                 break
             self._distant_turn = not distant
             self._let_in(first)
-        if (self._parked or self._announced) and len(self._items) + self._reserved < self.capacity:
-            here = {entry.source for entry in self._items}
+        if (self._parked or self._announced) and len(self._items) + len(self._reserved) < self.capacity:
+            here = {entry.source for entry in self._items} | {each.source for each in self._reserved.values()}
             everybody: list[_Entry[M] | _Announced] = [*self._parked, *self._announced.values()]
             for waiting in everybody:
-                if waiting.source not in here and len(self._items) + self._reserved < self.capacity:
+                if waiting.source not in here and len(self._items) + len(self._reserved) < self.capacity:
                     here.add(waiting.source)
                     self._let_in(waiting)
 
@@ -288,7 +289,7 @@ class BoundedQueue(Generic[M]):
         if isinstance(waiting, _Announced):
             del self._announced[waiting.ready]
             if waiting.ready(True):
-                self._reserved += 1
+                self._reserved[waiting.ready] = waiting
                 self._reserved_bytes += waiting.size
         else:
             self._parked.remove(waiting)
@@ -308,7 +309,7 @@ class BoundedQueue(Generic[M]):
     def reserve(self, source: RoleId, size: int, ready: Callable[[bool], bool]) -> None:
         """Call `ready` when there is room for a message of another node, whose payload has been announced.
 
-        `ready(True)` means that the room is reserved until `release`; if it returns False, the message was cancelled.
+        `ready(True)` means that the room is reserved until `release`; it returns False for a cancelled message.
         `ready(False)` asks for the payload without room, since a receiver waits for a message of that source.
         """
         self._announced[ready] = _Announced(source, size, ready)
@@ -323,14 +324,11 @@ class BoundedQueue(Generic[M]):
             del self._announced[announced.ready]
             announced.ready(False)
 
-    def cancel_announcement(self, ready: Callable[[bool], bool]) -> None:
-        """Stop waiting for room for a message; call `admit_waiting` afterwards."""
+    def release(self, ready: Callable[[bool], bool]) -> None:
+        """End a reservation or the wait for one; call `admit_waiting` afterwards."""
         self._announced.pop(ready, None)
-
-    def release(self, size: int) -> None:
-        """End a reservation: the message is here, or will not come; to be followed by `admit_waiting`."""
-        self._reserved -= 1
-        self._reserved_bytes -= size
+        if (reserved := self._reserved.pop(ready, None)) is not None:
+            self._reserved_bytes -= reserved.size
 
     def admit_waiting(self) -> None:
         """Admit messages that wait for room."""

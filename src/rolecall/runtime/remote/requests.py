@@ -26,11 +26,8 @@ EARLY_S: Final = HEARTBEAT_TIMEOUT_S
 class RoomKeeper(Protocol):
     """A mailbox or the queue of an inbox, which reserves room for messages from other nodes."""
 
-    def cancel_announcement(self, ready: Callable[[bool], bool]) -> None:
-        """Stop waiting for room for a message; to be followed by `admit_waiting`."""
-
-    def release(self, size: int) -> None:
-        """End a reservation; to be followed by `admit_waiting`."""
+    def release(self, ready: Callable[[bool], bool]) -> None:
+        """End a reservation or the wait for one; to be followed by `admit_waiting`."""
 
     def admit_waiting(self) -> None:
         """Admit messages that wait for room."""

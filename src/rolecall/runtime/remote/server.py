@@ -208,10 +208,7 @@ class PeerRequestServer:
 
     def _end_announcement(self, number: int, announced: AnnouncedMessage) -> None:
         del self._requests[number]
-        if announced.reserved:
-            announced.keeper.release(announced.size)
-        else:
-            announced.keeper.cancel_announcement(announced.ready)
+        announced.keeper.release(announced.ready)
 
     def _announce(self, number: int, announced: AnnouncedMessage, reserve: Callable[[], object]) -> None:
         if len(self._requests) >= REQUESTS_MAX:
