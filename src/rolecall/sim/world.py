@@ -97,7 +97,7 @@ class World:
             raise ConfigError("transport", problem, hint=", ".join(TRANSPORTS))
         self.loop, self.log, self.observers = loop, log or EventLog(), list(observers)
         model = network or NetworkModel(loop.seed, DEFAULT_LINK)
-        model.begin()
+        model.begin(loop.now_s())
         self.network = SimulatedNetwork(model, loop, self.log)
         self.limits = link_limits(limits)
         self.began_s = self.log.began_s = loop.now_s()
@@ -293,6 +293,7 @@ class World:
         for node in list(self.open_nodes.values()):
             if node.task is not None:
                 await asyncio.wait([node.task])
+        self.network.forget_cuts()
 
     def _is_at_rest(self, node: SimulatedNode) -> bool:
         """Return whether a client has no task, link or timer."""

@@ -291,6 +291,7 @@ class Injector:
 
     def _restart(self, node: str, state: StateKind) -> None:
         self._crashed.pop(node, None)
+        self._paused.pop(node, None)  # those of the earlier incarnation
         self._restarted_s[node] = self._loop.now_s()
         self._world.restart(node, state=state)
 

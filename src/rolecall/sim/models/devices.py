@@ -161,7 +161,7 @@ class Device:
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled():
                 self.release(waiter.result())
-            else:
+            elif waiter in self._waiting:  # `release` drops those that are cancelled
                 self._waiting.remove(waiter)
             raise
 

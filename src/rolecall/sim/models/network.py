@@ -31,14 +31,14 @@ class Rate:
     """A bandwidth of `bps` bits a second, times the current share of `trace`.
 
     Before the first entry of the trace the share is 1. With `period_s` the trace repeats after so many seconds; without
-    it, the last share stays, and must not be 0, or nothing would ever arrive.
+    it, the last share stays, and must not be 0, or nothing would ever arrive. Its times count from `began_s`.
     """
 
-    __slots__ = ("_period_s", "_shares", "_times_s", "bps")
+    __slots__ = ("_began_s", "_period_s", "_shares", "_times_s", "bps")
 
-    def __init__(self, bps: float, trace: Trace = (), period_s: float | None = None) -> None:
+    def __init__(self, bps: float, trace: Trace = (), period_s: float | None = None, began_s: float = 0.0) -> None:
         check_trace(trace, period_s)
-        self.bps = bps
+        self.bps, self._began_s = bps, began_s
         if trace and trace[0][0] > 0:
             trace = ((0.0, 1.0), *trace)
         self._times_s, self._shares = [at for at, _ in trace], [share for _, share in trace]
@@ -71,10 +71,10 @@ class Rate:
 
     def _piece(self, now_s: float) -> tuple[float, float]:
         """Return the bandwidth at a time, and the time of its next change."""
-        rounds_s = 0.0
+        rounds_s = self._began_s
         if self._period_s is not None:
-            rounds_s = now_s // self._period_s * self._period_s
-        index = bisect_right(self._times_s, now_s - rounds_s) - 1
+            rounds_s += (now_s - self._began_s) // self._period_s * self._period_s
+        index = bisect_right(self._times_s, max(now_s - rounds_s, 0.0)) - 1
         last = index + 1 >= len(self._times_s)
         until_s = (self._period_s or inf) if last else self._times_s[index + 1]
         if rounds_s + until_s <= now_s:  # the difference is lost in rounding
@@ -212,7 +212,7 @@ class Pair:
         self.lines = tuple(line for line in (up, down) if line is not None)
         """The lines with a limited bandwidth that the pair shares with others."""
         bps = self._bandwidth(link)
-        self.rate = Rate(bps, link.trace, link.period_s) if bps is not None else None
+        self.rate = Rate(bps, link.trace, link.period_s, self._network.began_s) if bps is not None else None
         """The limit of one connection, whatever the lines allow."""
 
     def _bandwidth(self, link: LinkModel) -> float | None:
@@ -374,10 +374,10 @@ class _Port:
 
     __slots__ = ("access", "lines", "pairs")
 
-    def __init__(self, access: AccessLine) -> None:
+    def __init__(self, access: AccessLine, began_s: float) -> None:
         self.access = access
         up, down = (
-            Line(Rate(bps, access.trace, access.period_s)) if bps is not None else None
+            Line(Rate(bps, access.trace, access.period_s, began_s)) if bps is not None else None
             for bps in (access.up_bps, access.down_bps)
         )
         self.lines = up, down
@@ -400,6 +400,8 @@ class NetworkModel:
         self.seed, self._default, self._find_access = seed, default or LinkModel(), access
         self.version = 0
         """Changes with each cut and each healing."""
+        self.began_s = 0.0
+        """The time on the loop's clock from which traces count."""
         self._attached: dict[str, AccessLine] = {}
         self._ports: dict[str, _Port] = {}
         self._drawn: dict[tuple[str, str], int] = {}  # by released pairs, which continue their random numbers
@@ -423,8 +425,9 @@ class NetworkModel:
         """The nodes to which a line has been attached."""
         return self._attached.keys()
 
-    def begin(self) -> None:
-        """Forget the traffic of an earlier simulation, whose clock began at 0 as well."""
+    def begin(self, now_s: float = 0.0) -> None:
+        """Start the traces, and forget the traffic of an earlier simulation."""
+        self.began_s = now_s
         self._ports.clear()
         self._drawn.clear()
 
@@ -447,7 +450,7 @@ class NetworkModel:
     def _port(self, node: str) -> _Port:
         port = self._ports.get(node)
         if port is None:
-            port = self._ports[node] = _Port(self._access(node))
+            port = self._ports[node] = _Port(self._access(node), self.began_s)
         return port
 
     def parts(self, src: str, dst: str) -> tuple[AccessLine, LinkModel, AccessLine]:

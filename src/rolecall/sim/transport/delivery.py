@@ -91,6 +91,7 @@ class _Chunk(msgspec.Struct):
     kind: Kind
     sent_s: float
     begin_s: float = inf
+    arrived_bytes: int = 0  # before a cut
 
 
 class Direction(Delivery):
@@ -130,12 +131,13 @@ class Direction(Delivery):
     @property
     def arriving_bytes(self) -> int:
         """How much of the next chunk has arrived, in whole packets: the sign of life that a slow line gives."""
-        if not self._under_way or self._held or self._pair.cut:
-            return 0
+        return 0 if not self._under_way or self._held or self._pair.cut else self._count_arrived()
+
+    def _count_arrived(self) -> int:
         chunk, pair, now_s = self._under_way[0], self._pair, self._scheduler.now_s
         if now_s - pair.latency_s <= chunk.begin_s:
             return 0
-        bits = chunk.size_bytes * 8.0
+        bits = (chunk.size_bytes - chunk.arrived_bytes) * 8.0
         if self._booked == self._stale and self._crossing:
             bits -= max(line.remaining_bits(self, now_s) for line in self._lines)
         if pair.rate is not None:
@@ -165,6 +167,13 @@ class Direction(Delivery):
         self._under_way.clear()
         self._network.held.pop(self, None)
 
+    def interrupt(self) -> None:
+        """Stop a chunk of several packets at a cut that has just begun; the rest of it is sent afterwards."""
+        if self._under_way and self._under_way[0].size_bytes > PACKET_BYTES and self._pair.cut and not self._held:
+            self._under_way[0].arrived_bytes += self._count_arrived()
+            self._free_s = self._scheduler.now_s
+            self._hold()
+
     def release(self) -> None:
         """Send the chunks that a cut has held, unless another cut remains."""
         if self._pair.cut:
@@ -181,7 +190,7 @@ class Direction(Delivery):
             self._send(self._under_way[index], self._scheduler.now_s)
 
     def _send(self, chunk: _Chunk, now_s: float) -> None:
-        pair, bits = self._pair, chunk.size_bytes * 8
+        pair, bits = self._pair, (chunk.size_bytes - chunk.arrived_bytes) * 8
         if pair.cut:
             self._hold()
             return
@@ -301,6 +310,7 @@ class SimulatedNetwork:
         self.held: dict[Direction, None] = {}
         """The directions that hold chunks until a cut is healed."""
         self._timers: dict[Line, _LineTimer] = {}
+        self._tokens: list[int] = []
 
     def timer(self, line: Line) -> _LineTimer:
         """Return the timer of a line."""
@@ -345,10 +355,19 @@ class SimulatedNetwork:
         self._release()
 
     def _severed(self, token: int, how: CutKind) -> int:
-        if how == "reset":
-            for connection in [connection for connection in self.connections if connection.severed]:
+        self._tokens.append(token)
+        for connection in [connection for connection in self.connections if connection.severed]:
+            if how == "reset":
                 connection.fail("the connection was reset")
+            else:
+                connection.there.interrupt()
+                connection.back.interrupt()
         return token
+
+    def forget_cuts(self) -> None:
+        """Remove this world's cuts from the model, which may serve another simulation."""
+        while self._tokens:
+            self.model.mend(self._tokens.pop())
 
     def _release(self) -> None:
         for direction in list(self.held):
