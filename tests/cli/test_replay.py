@@ -7,6 +7,10 @@ from pathlib import Path
 
 import pytest
 
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.learn import LogisticRegression
+
 APP = """
 name: tiny
 parameters: {rounds: 3, fails_at: 0}
@@ -62,3 +66,11 @@ def test_what_is_no_run_is_refused(rolecall, tmp_path: Path) -> None:  # type: i
     done = rolecall("replay", str(tmp_path))
     assert done.code == 2
     assert "not the directory of a finished run" in done.err
+
+
+def test_a_script_that_wrote_checkpoints_comes_out_the_same(rolecall, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    app = fedavg.app(LogisticRegression, "digits", clients=2, rounds=2, seed=1)
+    rc.run_sync(app, engine="sim", run_dir="first", checkpoints="kept")
+    done = rolecall("replay", "first", "--runs-dir", "again")
+    assert done.code == 0, done.err

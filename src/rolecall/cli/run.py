@@ -524,6 +524,7 @@ def replay(
         runs_dir=runs_dir,
         data_dir=data_dir or _path(before.options.data_dir),
         checkpoint_every=before.summary.get("checkpoint_every"),
+        has_checkpoints="checkpoint_every" in before.summary,
         resume=before.resumed,
         offload=before.options.offload,
         monitor=before.options.monitor,

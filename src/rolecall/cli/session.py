@@ -63,6 +63,7 @@ class RunSettings:
     on_failure: str | None = None
     workers: int | str | None = None
     checkpoint_every: int | None = None
+    has_checkpoints: bool = False  # also without `checkpoint_every`, as the script that is replayed
     resume: Path | None = None
     resumes_last: bool = False
     last_run: LastRun | None = None  # what `--resume last` has found
@@ -174,7 +175,7 @@ class _Session:
             last.hand_over_account(directory.path)
         recording.begin(app, settings.recorded or RunOptions(engine=settings.engine), resumed)
         del resumed  # the run reads it again, and it may be large
-        directory.checkpoint_every = settings.checkpoint_every
+        directory.checkpoint_every, directory.has_checkpoints = settings.checkpoint_every, settings.has_checkpoints
         settings.on_directory(directory.path)
         self._show(lambda: self._reporter.started(info))
         try:
@@ -303,7 +304,7 @@ class _Session:
                             observers=(writer,),
                             verify_messages=settings.check,
                             workers=settings.workers,
-                            checkpoints=directory.path if asked or usual else None,
+                            checkpoints=directory.path if asked or usual or settings.has_checkpoints else None,
                             checkpoint_every=settings.checkpoint_every,
                             resume=settings.resume or ("last" if settings.last_run else None),
                             min_nodes=settings.min_nodes,

@@ -145,7 +145,7 @@ async def record_script(
         resumed = None if resume is None else read_checkpoint(find_checkpoint(resume, checkpoints))
         directory = RunDirectory.claim(run_dir)
         stack.callback(directory.close)
-        directory.checkpoint_every = options.checkpoint_every
+        directory.checkpoint_every, directory.has_checkpoints = options.checkpoint_every, checkpoints is not None
         made = Recording(directory, describe_run(app, app.name, options.engine, directory.path), logger.warning)
         made.begin(
             _locate_script(app), for_storage(structs.replace(options, runs_dir=str(directory.path.parent))), resumed

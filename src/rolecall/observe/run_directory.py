@@ -133,6 +133,8 @@ class RunDirectory:
         self.path, self._charge = path, charge
         self.checkpoint_every: int | None = None
         """The option of the run, which `summary.json` has too: in virtual time it decides what happens when."""
+        self.has_checkpoints = False
+        """Whether they were asked for without that option; the summary then has it as null."""
         self._metrics: TextIO = (path / "metrics.jsonl").open("w", encoding="utf-8")
         self._log: TextIO = (path / "log.txt").open("w", encoding="utf-8", errors="backslashreplace")
         self._audit: TextIO | None = None
@@ -279,7 +281,7 @@ class RunDirectory:
 
     def _summarise(self, outcome: Summary | Failure) -> None:
         facts = {key: value for key, value in msgspec.structs.asdict(outcome).items() if not key.endswith("traceback")}
-        if self.checkpoint_every is not None:
+        if self.checkpoint_every is not None or self.has_checkpoints:
             facts["checkpoint_every"] = self.checkpoint_every
         content = msgspec.json.format(msgspec.json.encode({**facts, "versions": versions()}), indent=2)
         self._keep("summary.json", lambda path: path.write_bytes(content + b"\n"))
