@@ -10,7 +10,7 @@ import pytest
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, allreduce, dpsgd, fedavg, fedsgd
+from rolecall.architectures import adpsgd, allreduce, dedloc, dpsgd, fedavg, fedsgd
 from rolecall.architectures.base import PartialSum, Peer, peers_app
 from rolecall.learn import ArrayDataset, TorchModel
 from rolecall.sim import AccessLine, NetworkModel
@@ -119,3 +119,52 @@ async def test_adpsgd_averages_also_where_a_refusal_takes_no_time():
     async with rc.simulation(adpsgd.app(nn.Linear(100, 100), [make_data(64)] * 6, **options)) as sim:
         await sim.finished()
         assert all(sim.role(f"node{number}/aggregator").state.averaged > 18 for number in range(1, 7))
+
+
+def run_on_lines(app, line_of):
+    async def main():
+        async with rc.simulation(app, network=NetworkModel(access=line_of)) as sim:
+            return await sim.finished()
+
+    return rc.simulate(main, seed=1)
+
+
+def list_test_times(history):
+    return [time_s for time_s, _ in history.curve("accuracy", over="time_s")]
+
+
+@pytest.mark.parametrize(
+    ("speeds", "options"),
+    [({"helper1": 200}, {"helpers": [200]}), ({"node1": 4}, {"bandwidths": [4, 1, 1, 1]})],
+    ids=["helper", "worker"],
+)
+def test_dedloc_sends_and_receives_at_once_where_one_node_reduces_most(speeds, options):
+    model, data = nn.Linear(5000, 100), [make_data(64, 5000)] * 4
+    one_gradient_s = 5001 * 100 * 32 / 5e6
+
+    def line_of(node):
+        return AccessLine(up_bps=5e6 * speeds.get(node, 1), down_bps=5e6 * speeds.get(node, 1), latency_s=0.001)
+
+    def run(**balance):
+        app = dedloc.app(model, data, rounds=3, test=make_data(4, 5000), test_every=1, **balance)
+        return np.diff(list_test_times(run_on_lines(app, line_of)))[-1] / one_gradient_s
+
+    assert run() == pytest.approx(1.5, rel=0.05)
+    assert 1 < run(**options) < 1.25
+
+
+def test_a_bandwidth_trace_begins_with_its_simulation():
+    app = fedavg.app(nn.Linear(100, 100), [make_data(64)] * 2, rounds=2, test=make_data(4))
+    network = NetworkModel()
+    network.attach("client2", AccessLine(up_bps=1e6, trace=((0.1, 0.0), (5.0, 1.0))))
+
+    async def main():
+        async with rc.simulation(app, network=network) as sim:
+            return list_test_times(await sim.finished())
+
+    async def twice():
+        return await main(), await main()
+
+    first, second = rc.simulate(twice, seed=1)
+    assert first[0] > 5
+    assert second == pytest.approx(first, abs=0.01)

@@ -201,3 +201,21 @@ class Diverged(Member):
 def test_what_cannot_succeed_fails_with_the_cause(role, message):
     with pytest.raises(rc.errors.ApplicationFailed, match=message):
         rc.run_sync(app(role, 3, deadline_s=1.0), engine="sim")
+
+
+class Uneven(Member):
+    def divide_work(self, requests):
+        return {who: int(who.home[4:]) ** 2 for who in requests}
+
+
+@pytest.mark.parametrize("crash_s", [None, 0.03, 0.06, 0.09])
+def test_large_unequal_parts_give_the_same_mean_in_several_pieces(crash_s):
+    async def main():
+        async with rc.simulation(app(Uneven, count=3, size=160_001, deadline_s=5)) as sim:
+            if crash_s is not None:
+                sim.at(crash_s).crash("node3", how="reset")
+            return await sim.finished()
+
+    groups = groups_of(rc.simulate(main, seed=1), size=160_001)
+    assert groups[1] == groups[2]
+    assert groups[1][STEPS - 1] == ("123" if crash_s is None else "12")

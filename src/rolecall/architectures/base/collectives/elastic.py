@@ -43,6 +43,9 @@ from rolecall.core.tensors import Tensors
 
 ATTEMPTS: Final = 3
 """How often the same group may fail at one step."""
+_WAVES_MAX: Final = 8
+_PIECE_BYTES_MIN: Final = 270_000
+"""A link joins messages of up to 256 KiB, which would then arrive together."""
 
 
 class GroupAverage(msgspec.Struct, frozen=True):
@@ -62,6 +65,17 @@ def _describe_abandonment(why: str | None) -> Exception:
 
 def _describe_loss(who: rc.RoleId) -> rc.errors.RoleLost:
     return rc.errors.RoleLost(who, "it left during an all-reduce", "unknown")
+
+
+def _count_waves(mine: Tensors, roster: Roster) -> int:
+    """Return in how many pieces each part is sent, so that the first means return while later pieces are sent.
+
+    Equal parts need none: they already use both directions of each line.
+    """
+    if roster.fractions.keys() == roster.weights.keys() and len(set(roster.fractions.values())) == 1:
+        return 1
+    largest = drop_frozen(mine).nbytes * max(roster.fractions.values()) / sum(roster.fractions.values())
+    return max(1, min(_WAVES_MAX, int(largest // _PIECE_BYTES_MIN)))
 
 
 @dataclass
@@ -195,46 +209,59 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             return mine
         rank = list(roster.weights).index(self.id)
 
-        def make_parts() -> dict[rc.RoleId, TensorPart]:
+        def make_waves() -> list[dict[rc.RoleId, TensorPart]]:
             rng = None if self.codec is None else self.rng("part", step)
-            return {
-                who: TensorPart(
-                    roster.name, len(roster.weights), step, rank, weight, self.pack(piece, rng) if weight else None
+            waves = [dict[rc.RoleId, TensorPart]() for _ in range(_count_waves(mine, roster))]
+            fractions = {(wave, who): part for wave in range(len(waves)) for who, part in roster.fractions.items()}
+            for (wave, who), piece in cut_tensors(mine, fractions).items():
+                name, values = (
+                    f"{roster.name}/{wave}" if wave else roster.name,
+                    self.pack(piece, rng) if weight else None,
                 )
-                for who, piece in cut_tensors(mine, roster.fractions).items()
-            }
+                waves[wave][who] = TensorPart(name, len(roster.weights), step, rank, weight, values)
+            return waves
 
-        def join_means(means: Mapping[rc.RoleId, PackedValues]) -> Tensors:
-            return join_slices(mine, [self.unpack(means[who]) for who in parts])
+        def join_means(means: Sequence[PackedValues]) -> Tensors:
+            return join_slices(mine, [self.unpack(mean) for mean in means])
 
-        parts = await merging(self, mine, make_parts)
-        return await merging(self, mine, join_means, await self._collect_means(roster, parts))
+        waves = await merging(self, mine, make_waves)
+        return await merging(self, mine, join_means, await self._collect_means(roster, waves))
 
     async def _collect_means(
-        self, roster: Roster, parts: Mapping[rc.RoleId, TensorPart]
-    ) -> Mapping[rc.RoleId, PackedValues]:
+        self, roster: Roster, waves: Sequence[Mapping[rc.RoleId, TensorPart]]
+    ) -> list[PackedValues]:
+        """Send all parts, one wave after the other, and return their means in that order."""
         if lost := self._list_lost(roster):
             raise _describe_loss(lost[0])
         if roster.name in self._abandoned:
             raise _describe_abandonment(self._abandoned[roster.name])
-        reducers, means = self.reducers.only(parts).within(wait_for_transfers=True), None
+        reducers, means = self.reducers.within(wait_for_transfers=True), dict[int, Mapping[rc.RoleId, PackedValues]]()
         tasks = anyio.create_task_group()
         exchange = _Exchange(roster, tasks.cancel_scope)
-        async with tasks:
-            self._exchange = exchange
-            if self.deadline_s is not None:
-                tasks.start_soon(self._watch_progress, exchange, self.deadline_s)
+
+        async def collect(wave: int) -> None:
+            parts = waves[wave]
+            if wave + 1 < len(waves):  # started from here, so that all members send in the same order
+                tasks.start_soon(collect, wave + 1)
             try:
-                with self._exchanging():
-                    means = await reducers.call_each(lambda who: PartReducer.reduce_part.bind(parts[who]))
+                means[wave] = await reducers.only(parts).call_each(lambda who: PartReducer.reduce_part.bind(parts[who]))
             except rc.errors.RolecallError as error:
                 exchange.fail(error)
-            finally:
-                self._exchange = None
-            tasks.cancel_scope.cancel()
-        if means is None:
+            if len(means) == len(waves):
+                tasks.cancel_scope.cancel()
+
+        try:
+            self._exchange = exchange
+            with self._exchanging():
+                async with tasks:
+                    if self.deadline_s is not None:
+                        tasks.start_soon(self._watch_progress, exchange, self.deadline_s)
+                    await collect(0)
+        finally:
+            self._exchange = None
+        if len(means) < len(waves):
             raise exchange.error or TimeoutError
-        return means
+        return [means[wave][who] for wave, parts in enumerate(waves) for who in parts]
 
     async def _watch_progress(self, exchange: _Exchange, deadline_s: float) -> None:
         """End an exchange once no transfer in its group has made progress for `deadline_s`.

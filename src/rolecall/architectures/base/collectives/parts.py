@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import TypeVar
 
 import anyio
 import msgspec
@@ -18,6 +19,8 @@ from rolecall.core.tensor_buffers import DTYPES, TensorSpec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, MalformedUpdate, make_codec
 from rolecall.learn.model import NO_TENSORS
+
+K = TypeVar("K")
 
 
 class PackedValues(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -118,8 +121,8 @@ def drop_frozen(tensors: Tensors) -> Tensors:
     return tensors.only("trained", "statistics", "counter")
 
 
-def cut_tensors(tensors: Tensors, fractions: Mapping[rc.RoleId, float]) -> dict[rc.RoleId, Tensors]:
-    """Return a slice of the buffer of each dtype for each role that gets any values. They keep name and part."""
+def cut_tensors(tensors: Tensors, fractions: Mapping[K, float]) -> dict[K, Tensors]:
+    """Return a slice of the buffer of each dtype for each key that gets any values. They keep name and part."""
     sent = drop_frozen(tensors)
     sums = list(itertools.accumulate(fractions.values(), initial=0.0))
     bounds = [bound / sums[-1] for bound in sums]
