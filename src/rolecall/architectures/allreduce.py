@@ -181,8 +181,9 @@ class AllReduceWorker(RejoiningReplica):
             return  # an earlier call, which had to wait, has made this step
         if self._partners is not None and (round > self.state.round or not self._partners):
             raise rc.Refused(f"it is not ready for step {round}")
-        for source in self.peer_replicas.others if round and not self.state.round else ():  # added at a resume
-            if await self.download_model(source) is not None and self.state.downloaded_round:
+        is_behind = round > self.state.round and self._before_step[0] < 0  # added at a resume, or saved while absent
+        for source in self.peer_replicas.others if is_behind else ():
+            if await self.download_model(source) is not None and self.state.downloaded_round >= round:
                 self.state.round = self.state.downloaded_round
                 break
         if self._before_step[0] == round:  # only now is it certain that the aborted attempt has not counted

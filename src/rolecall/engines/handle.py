@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import anyio
 import msgspec
 
-from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.errors import ConfigError, LifecycleError, nearest
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Observer
 from rolecall.wire.link.limits import LinkLimits
@@ -107,6 +107,8 @@ class ControlHandle:
         self.observers, self.stop, self.audit = observers, stop, audit
         self.begun = begun or anyio.Event()
         """Set once all roles of the run are ready, and at work."""
+        self._joining: set[anyio.CancelScope] = set()
+        self._has_ended = False
 
     @property
     def time_s(self) -> float:
@@ -147,10 +149,24 @@ class ControlHandle:
 
         Raises:
             ConfigError: there is no such node, it has already joined, or it must be started with `rolecall node`.
+            LifecycleError: the run has ended before the node was ready.
         """
         if self._join is None:
             raise not_ours(name)
-        await self._join(name)
+        with anyio.CancelScope() as scope:
+            self._joining.add(scope)
+            try:
+                if not self._has_ended:
+                    return await self._join(name)
+            finally:
+                self._joining.remove(scope)
+        raise LifecycleError(f"node {name!r} cannot join, since the run has ended. Start it earlier, or run longer.")
+
+    def _end(self) -> None:
+        """Fail the calls of `join` that are waiting, and later ones."""
+        self._has_ended = True
+        for scope in self._joining:
+            scope.cancel()
 
 
 def not_ours(name: str) -> ConfigError:

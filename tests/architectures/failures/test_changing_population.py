@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import anyio
 import pytest
 import torch
@@ -9,7 +11,7 @@ from msgspec import structs
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import ditto, dpsgd, easgd, fedavg, feddyn, prsgd
+from rolecall.architectures import allreduce, ditto, dpsgd, easgd, fedavg, feddyn, prsgd
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import LogisticRegression, TorchModel
 from rolecall.learn.privacy import CentralDP
@@ -121,3 +123,40 @@ def test_center_waits_for_its_first_worker():
     assert [m.values["round"] for m in history.metrics if "trained" in m.values and m.role.home == "node1"] == [
         *range(1, 9)
     ]
+
+
+class LateReturner(allreduce.AllReduceWorker):
+    """Ends with the state of an earlier round, as a worker does that is restarted after the last step."""
+
+    async def finish_round(self, params):
+        await super().finish_round(params)
+        if self.state.round == 2:
+            self.early = params
+        if self.state.round == 6 and self.id.home != "node3":
+            self.state.round, self.state.params = 2, self.early
+
+
+@pytest.mark.parametrize("kind", ["ring", "tree"])
+def test_allreduce_workers_that_are_behind_in_a_checkpoint_download_the_model(kind, tmp_path):
+    def run(rounds, trainer=None, **options):
+        app = build(allreduce, clients=3, rounds=rounds, kind=kind, trainer=trainer)
+        return rc.run_sync(app, engine="sim", **options)
+
+    run(6, LateReturner, checkpoints=tmp_path)
+    resumed, whole = run(9, resume=tmp_path), run(9)
+    assert [model.distance(whole.final) for model in resumed.models.values()] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("engine", ["local", pytest.param("processes", marks=pytest.mark.integration)])
+async def test_a_join_does_not_outlive_the_run(engine):
+    handles, joins = [], []
+
+    def join_at_the_end(record):
+        if getattr(record, "values", {}).get("round") == 2 and not joins and engine == "processes":
+            joins.append(asyncio.ensure_future(handles[0].join("client3")))
+
+    app = with_later(build(fedavg, clients=3, rounds=2, devices=None), "client3")
+    await rc.run(app, engine=engine, on_control=handles.append, observers=[join_at_the_end])
+    for joining in (*joins, handles[0].join("client3")):
+        with anyio.fail_after(60), pytest.raises(rc.errors.LifecycleError, match="the run has ended"):
+            await joining

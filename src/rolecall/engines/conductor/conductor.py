@@ -118,6 +118,8 @@ class Conductor:
             with anyio.CancelScope(shield=True):
                 if over is not None:
                     await over()
+                if self._handle is not None:
+                    self._handle._end()
                 await self._finish()
         if self._run.verify_messages:
             await self._verify()
