@@ -29,8 +29,10 @@ from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import seed_models
 from rolecall.app.spec import App, OnFailure, with_fields
 from rolecall.app.validation import validate
+from rolecall.core.caching import clear_run_caches
 from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, RolecallError, nearest
 from rolecall.core.ids import RoleId
+from rolecall.core.notices import forget_warnings
 from rolecall.core.records import DeadLetter, Metric, Observer, Record
 from rolecall.core.tracebacks import shorten_traceback
 from rolecall.engines.arguments import StopEvent, check_arguments, check_list, follow_stop
@@ -366,6 +368,9 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         raise
     finally:
         state.cache.clear()
+        clear_run_caches()
+        if state.is_script:
+            forget_warnings()  # or the next run would look as if the cause were gone
         state.best = None
         if (training := sys.modules.get("rolecall.learn.pytorch.training")) is not None:
             training.give_back_threads()
@@ -416,9 +421,13 @@ def run_sync(app: App | Deployment | str | Path, *, stop: StopEvent | None = Non
     Ctrl-C, or a notebook's "interrupt", stops the run gracefully: the history has the status "stopped" and the results
     so far. A second one aborts the run and raises KeyboardInterrupt.
 
+    Ctrl-C also sets `stop`. To use one event for several runs, take a `threading.Event`: each run has its own loop.
+
     Inside a running event loop, as in a notebook, the run gets its own thread and loop.
     """
     check_arguments(stop=stop)
+    if stop is not None and stop.is_set():
+        logger.warning("stop: the event is already set, as by an earlier Ctrl-C, so the run ends at once. Clear it.")
     is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     signals = [signal.SIGINT] if is_default else []  # a program that handles Ctrl-C by itself goes on doing so
     try:

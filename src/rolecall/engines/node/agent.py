@@ -22,6 +22,7 @@ from rolecall.app.portable import FOLDED, imported, portable, received, together
 from rolecall.app.resolution import Deployment, deployment, one_more
 from rolecall.app.spec import App, Limits, NodeSpec, RoleSpec
 from rolecall.app.structure import calls, pace_of
+from rolecall.core.caching import clear_run_caches
 from rolecall.core.channels import service, task
 from rolecall.core.context import caller
 from rolecall.core.data_layout import DataLayout
@@ -680,6 +681,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         stop_tracing(self._node, self.report)
         self._node.shared_elements.clear()
         self._node.cache = RunCache()
+        clear_run_caches()
         self._set_closing(False)
         self._app = self._specs = None
         self._states.forget_run()

@@ -38,6 +38,7 @@ from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError, DataError, summary_of
 from rolecall.core.files import into_place, new_directory, remove_unfinished
 from rolecall.core.ids import RoleId
+from rolecall.core.notices import warn_once
 from rolecall.core.records import Metric
 from rolecall.core.role import Role
 from rolecall.core.scores import uses_test_data
@@ -94,6 +95,7 @@ class Checkpoints:
         """Whether what is in the directory is of this run."""
         self._best = resumed.best if resumed is not None else None
         self._written: Path | None = None
+        self._written_as: tuple[int, int] | None = None
         self.roles = frozenset(resumed.roles if resumed is not None else ())
         """The roles that have been saved."""
         self.resumed_best = resumed.best_model if resumed is not None else None
@@ -204,6 +206,9 @@ class Checkpoints:
         last = self.directory / _CHECKPOINT.format("last")
         aside = None
         try:
+            if self._written is not None and _identify(self._written) != self._written_as:
+                problem = f"another run seems to write to {self.directory} at the same time, or files were removed"
+                warn_once(f"checkpoints: {problem}. Runs overwrite each other's models; give each its own directory.")
             self._keep_later_rounds()
             if not self._is_own:
                 aside = self._begin()
@@ -213,6 +218,7 @@ class Checkpoints:
             write_checkpoint(last, completed := self._completed(checkpoint, best))
             self._site_keys["last"] = list_keys(completed.roles.values())
             self._written, self.roles = last, self.roles.union(checkpoint.roles)
+            self._written_as = _identify(last)
             (self.directory / _CHECKPOINT.format("failed")).unlink(missing_ok=True)
             if model is not None:
                 model.save(self.directory / _MODEL["last"])
@@ -350,6 +356,14 @@ class Checkpoints:
                     (directory / name).unlink(missing_ok=True)
                 if not any(directory.iterdir()):  # else somebody keeps more there
                     directory.rmdir()
+
+
+def _identify(file: Path) -> tuple[int, int] | None:
+    """Return what changes when a file is replaced, or None if it is gone."""
+    with suppress(FileNotFoundError):
+        found = file.stat()
+        return found.st_ino, found.st_size
+    return None
 
 
 def _keep(file: Path, name: Path) -> None:

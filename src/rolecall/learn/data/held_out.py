@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import lru_cache
 from typing import Any, cast
 from weakref import ref
 
 import numpy as np
 
+from rolecall.core.caching import cache_for_run
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels
 from rolecall.learn.data.items import AnyDataset, dataset_of
 from rolecall.learn.data.loading import as_plain_dataset, find_column, partition_indices
@@ -36,7 +36,7 @@ def match_held_out(dataset: AnyDataset, partition: Partition, index: int, of: in
     return feature_noise(part_of(held_out, at), partition, index, of, seed + 1)
 
 
-@lru_cache(maxsize=8)
+@cache_for_run
 def _find_counterparts(
     whole: ref[Any], held_out: ref[Any], groupings: tuple[tuple[str | None, ...], ...], is_guess: bool
 ) -> Indices | None:

@@ -7,13 +7,14 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypeAlias, overload
 from weakref import ref
 
 import numpy as np
 
+from rolecall.core.caching import cache_for_run, clear_run_caches
 from rolecall.core.elements import copies_only
 from rolecall.core.errors import ConfigError, DataError, nearest
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, is_regression
@@ -110,7 +111,7 @@ def load(name: str, part: Split = "train", data_dir: DataDir = None) -> ArrayDat
 def forget() -> None:
     """Let go of all data sets read so far: the next `load` reads the files again."""
     _read.clear()
-    _partitioned.cache_clear()
+    clear_run_caches()
 
 
 def _count_shard_bytes(dataset: Any = None, partition: Any = "iid", of: Any = 1, **_: Any) -> int | None:
@@ -147,6 +148,8 @@ def shard(
     `dataset` is a name or a dataset. `partition` is a scheme of `rolecall.learn.partition`, or a function (see
     `Partition`). All clients must use the same `seed`, so that their partitions are disjoint; in an element, the
     runtime provides it. Raises what `load` and `partition` raise, and `ConfigError` if `index` is not below `of`.
+
+    The last partitions of the same objects are reused until a run begins or ends.
     """
     if not 0 <= index < of:
         raise ConfigError("shard", f"index is {index}, of is {of}", hint="The index runs from 0 to of - 1")
@@ -173,7 +176,7 @@ def partition_indices(whole: ArrayDataset | ItemDataset, scheme: Partition, part
     return _partitioned(ref(whole), ref(scheme) if type(scheme).__weakrefoffset__ else scheme, parts, seed)
 
 
-@lru_cache(maxsize=8)  # ten clients of a node ask for one partition after the other
+@cache_for_run  # ten clients of a node ask for one partition after the other
 def _partitioned(data: ref[Any], given: Any, parts: int, seed: int) -> Sequence[Indices]:
     """Return the partition of a data set, which is not kept in memory for that, nor what a function refers to."""
     whole: Any = data()

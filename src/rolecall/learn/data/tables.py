@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, TypeAlias, overload
 
 import numpy as np
 
+from rolecall.core.caching import cache_for_run
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.ids import natural_key
 from rolecall.core.site_policy import get_site_policy
@@ -264,7 +265,7 @@ def _warn_of_skipped(folder: Path) -> None:
         _log_skipped(folder.absolute(), ", ".join(map(repr, sorted(skipped)[:10])))
 
 
-@lru_cache(maxsize=16)  # each client of a process looks at the folder
+@cache_for_run  # each client of a process looks at the folder
 def _log_skipped(folder: Path, names: str) -> None:
     logger.warning("%s: skipped %s. If they are clients, save them as .csv or .parquet.", folder, names)
 

@@ -1,0 +1,75 @@
+"""A second run in one process is not affected by the first."""
+
+from __future__ import annotations
+
+import threading
+
+import numpy as np
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.core.notices import warn_once
+from rolecall.learn import ArrayDataset, LogisticRegression, load, shard
+
+
+def count_samples(data, engine, **options):
+    app = fedavg.app(LogisticRegression, data, clients=2, rounds=1, test="digits", **options)
+    history = rc.run_sync(app, engine=engine, seed=0)
+    return [history.last("trained", f"client{number}/trainer") for number in (1, 2)]
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+def test_a_partition_is_computed_again_after_labels_have_changed(engine):
+    x, y = np.array(load("digits").x), np.array(load("digits").y)
+    data, options = ArrayDataset(x, y), {"partition": "dirichlet(0.1)"}
+    shard(data, "dirichlet(0.1)", 0, 2)
+    before = count_samples(data, engine, **options)
+    y[::2] = 0
+    assert before != count_samples(data, engine, **options) == count_samples(ArrayDataset(x, y), engine, **options)
+
+
+def test_a_partition_function_is_called_again_in_each_run():
+    def split(data, clients, rng):
+        return np.split(np.arange(len(data)), [first])
+
+    for first in (100, 400):
+        assert len(shard("digits", split, 0, 2)) == first
+        assert count_samples("digits", "local", partition=split) == [first, 1442 - first]
+
+
+class Grumbler(rc.Role):
+    async def main(self):
+        for _ in range(2):
+            warn_once("something is odd")
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+def test_each_run_repeats_a_warning_once(engine, caplog):
+    app = rc.App(name="odd", nodes={"a": rc.NodeSpec()}, roles={"a": {"grumbler": rc.RoleSpec(Grumbler)}})
+    for _ in range(2):
+        rc.run_sync(app, engine=engine)
+    assert caplog.messages.count("something is odd") == 2
+
+
+def test_a_stop_event_that_is_still_set_gets_a_warning(caplog):
+    stop = threading.Event()
+    stop.set()
+    assert rc.run_sync(fedavg.app(LogisticRegression, "digits", clients=2), stop=stop).status == "stopped"
+    assert "stop: the event is already set" in caplog.text
+
+
+def test_another_run_in_the_directory_of_the_checkpoints_gets_a_warning(tmp_path, caplog):
+    def run(seed, **options):
+        app = fedavg.app(LogisticRegression, "digits", clients=2, rounds=3, seed=seed)
+        rc.run_sync(app, checkpoints=tmp_path, checkpoint_every=1, **options)
+
+    def intrude(record):
+        if getattr(record, "values", {}).get("round") == 3 and "accuracy" in record.values:
+            run(2)
+
+    run(1)
+    run(2, resume="last")
+    assert "at the same time" not in caplog.text
+    run(1, observers=[intrude])
+    assert "at the same time" in caplog.text
