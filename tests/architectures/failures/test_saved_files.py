@@ -8,12 +8,12 @@ import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, allreduce, dpsgd, easgd, edgegossip, fedavg, gossip, moshpit, rna, wagma
+from rolecall.architectures import adpsgd, allreduce, dedloc, dpsgd, easgd, edgegossip, fedavg, gossip, moshpit, rna, wagma
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.engines.recovery.checkpoints import Checkpoints, checkpoints_for
-from rolecall.learn import EarlyStopping, LogisticRegression, Transform
+from rolecall.learn import EarlyStopping, LogisticRegression, Transform, load
 
 
 def build(builder, **options):
@@ -125,7 +125,7 @@ def test_summary_says_that_asynchronous_peers_have_stopped_early(tmp_path):
     assert history.curve("stopped_early")[0][0] < summary["rounds"] and summary["stopped_early"]
 
 
-def crash_with_checkpoints(app, crashes, directory, monkeypatch, every):
+def crash_with_checkpoints(app, crashes, directory, monkeypatch, every, fault="crash"):
     """Crash each node in its round, in a simulation that saves checkpoints; return the history and the saved rounds."""
     saved = []
 
@@ -141,7 +141,7 @@ def crash_with_checkpoints(app, crashes, directory, monkeypatch, every):
         async with rc.simulation(app) as sim:
             for node, round in crashes.items():
                 await sim.until(lambda round=round: any(m.values.get("round") == round for m in sim.metrics))
-                sim.at(sim.time_s).crash(node, how="reset")
+                getattr(sim.at(sim.time_s), fault)(node, how="reset" if fault == "crash" else "silence")
             return await sim.finished()
 
     monkeypatch.setattr("rolecall.testing.harness.RunState", make_state)
@@ -295,3 +295,35 @@ def test_workers_that_are_rolled_back_count_the_repeated_step_once(caplog):
     crashed = rc.simulate(main, seed=1)
     assert crashed.lost_nodes and list_samples(crashed) == list_samples(rc.run_sync(app, engine="sim", seed=1))
     assert "not rolled back" not in caplog.text
+
+
+def score(params):
+    return LogisticRegression().evaluate(params, load("digits", "test")).accuracy
+
+
+@pytest.mark.parametrize("rounds", [60, 70])
+@pytest.mark.parametrize("builder", [gossip, adpsgd, edgegossip])
+def test_asynchronous_peer_that_was_lost_catches_up_after_a_resume(builder, rounds, tmp_path, monkeypatch):
+    app = rc.with_policy(build(builder, rounds=60), "continue")
+    first, _ = crash_with_checkpoints(app, {"node1": 6}, tmp_path, monkeypatch, every=4)
+    resumed = rc.run_sync(build(builder, rounds=rounds), engine="sim", resume=tmp_path)
+    assert resumed.last("caught_up", "node1/worker") >= 60
+    assert not [round for round, _ in list_tests(resumed, "node1") if 10 < round < 60]
+    assert score(resumed.final) > score(first.final) - 0.03
+
+
+@pytest.mark.parametrize("builder", [dedloc, rna])
+def test_peer_that_has_trained_alone_rejoins_the_group_after_a_resume(builder, tmp_path, monkeypatch):
+    app = build(builder, rounds=12, deadline_s=1.0)
+    first, _ = crash_with_checkpoints(app, {"node1": 2}, tmp_path, monkeypatch, every=None, fault="isolate")
+    assert first.states["node1/worker"].is_cut_off and first.models["node1/worker"] != first.final
+    resumed = rc.run_sync(build(builder, rounds=20), engine="sim", resume=tmp_path)
+    assert [model.distance(resumed.final) for model in resumed.models.values()] == [0] * 4
+
+
+def test_secure_peer_that_skips_to_the_end_does_not_provide_the_result(tmp_path, monkeypatch):
+    app = rc.with_policy(build(dpsgd, clients=5, rounds=20, secure="secagg"), "continue")
+    first, _ = crash_with_checkpoints(app, {"node1": 6}, tmp_path, monkeypatch, every=4)
+    resumed = rc.run_sync(app, engine="sim", resume=tmp_path)
+    assert resumed.states["node1/worker"].round == 20
+    assert resumed.final == first.final == rc.Tensors.load(tmp_path / "model.safetensors")

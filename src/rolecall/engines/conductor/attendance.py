@@ -11,7 +11,7 @@ from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError, list_some
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.run_state import RunState
-from rolecall.engines.node.models import round_of
+from rolecall.engines.node.models import StateSummary
 from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.pinning import is_pinned
@@ -112,18 +112,25 @@ def can_catch_up(run: RunState, role: RoleId) -> bool:
 
 
 def find_lagging_roles(run: RunState) -> set[RoleId]:
-    """Return the roles that are behind their peers in the checkpoint of a resumed run: in lockstep, or missing."""
+    """Return the peers that must catch up at a resume: those that are behind in lockstep, absent, or cut off."""
     if run.checkpoints is None or (resumed := run.checkpoints.resumed) is None:
         return set()
-    rounds = {role: 0 for role in run.lockstep_mains if can_catch_up(run, role)}
-    for role in rounds.keys() & resumed.roles.keys():
+    lockstep = {role for role in run.lockstep_mains if can_catch_up(run, role)}
+    asynchronous = {role for role in run.asynchronous_roles if can_catch_up(run, role)}
+    rounds, cut_off = dict.fromkeys(lockstep, 0), set[RoleId]()
+    for role in (lockstep | asynchronous) & resumed.roles.keys():
         saved, kind = resumed.roles[role], run.roles[role].role_class
         kept = saved.reference
-        rounds[role] = (round_of(read_snapshot(saved, role, kind).state) if kept is None else kept.round) or 0
+        summary = StateSummary.of(read_snapshot(saved, role, kind).state) if kept is None else kept.model
+        if role in lockstep:
+            rounds[role] = (summary.round if kept is None else kept.round) or 0
+        if summary.is_cut_off:
+            cut_off.add(role)
     common = min(resumed.round, max(rounds.values(), default=0))
-    started = {RoleId(call.role).home for call in calls(run.app)}
     behind = {role for role, round in rounds.items() if round < common}
-    asynchronous = {role for role in run.asynchronous_roles if can_catch_up(run, role)}
-    if not asynchronous.isdisjoint(resumed.roles):
-        behind |= asynchronous.difference(resumed.roles)
+    if present := asynchronous.intersection(resumed.roles).difference(resumed.absent):
+        behind |= asynchronous - present
+    if (lockstep | asynchronous) - behind - cut_off:  # else they are the ones who have stayed
+        behind |= cut_off
+    started = {RoleId(call.role).home for call in calls(run.app)}
     return {role for role in behind if role.home not in started}

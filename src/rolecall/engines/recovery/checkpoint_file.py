@@ -76,6 +76,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         held_out: the fingerprint of the held-out data of clients.
         ledger: the privacy ledger, see `Ledger.pack`; None without one, and before version 0.4.
         job: identifies the run within its Slurm job, which resumes it after a requeue.
+        absent: the roles whose states are those of an earlier checkpoint, since they were lost.
     """
 
     application: str
@@ -96,6 +97,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     held_out: dict[RoleId, str] = {}
     job: str | None = None
     unsent: UnsentLayers | None = None
+    absent: list[RoleId] = []
 
     def metrics(self) -> list[Metric]:
         """Return what was logged up to this checkpoint, by time."""

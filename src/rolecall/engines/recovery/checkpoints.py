@@ -324,7 +324,8 @@ class Checkpoints:
         if not self.roles <= roles.keys():
             before = self.last()
             roles = {**(before.roles if before is not None else {}), **roles}
-        checkpoint = msgspec.structs.replace(checkpoint, frozen=self.frozen, unsent=self.unsent)
+        absent = sorted(roles.keys() - checkpoint.roles.keys())
+        checkpoint = msgspec.structs.replace(checkpoint, frozen=self.frozen, unsent=self.unsent, absent=absent)
         return msgspec.structs.replace(checkpoint, roles=roles, best=best, data=self._data, parameters=self._parameters)
 
     def _begin(self) -> Path | None:

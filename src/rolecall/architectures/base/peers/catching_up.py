@@ -110,7 +110,8 @@ class RejoiningReplica(Replica):
         if not absences.has_waited:
             await wait_for_restarts(self, self._is_alone)
         absences.has_waited = self._is_alone()
-        self.state.is_cut_off = bool(absences.missing) and self._count_reachable() < max(2, len(absences.missing))
+        if self.state.round >= self.state.downloaded_round:  # a skipped round leaves the model as it is
+            self.state.is_cut_off = bool(absences.missing) and self._count_reachable() < max(2, len(absences.missing))
         while absences.ahead:
             source = max(absences.ahead, key=absences.ahead.__getitem__)
             finished = absences.ahead.pop(source)
@@ -165,6 +166,8 @@ class RejoiningReplica(Replica):
         if found.params is None and found.round and not self.model_round and getattr(self, "secure", None):
             text = "under secure= it skips to round %d with its initial model, which sets its neighbours back. %s."
             self.logger.warning(text, found.round, 'With on_failure="rerun", a restart restores its latest snapshot')
+        if found.params is None and found.round > self.model_round:
+            self.state.is_cut_off = True  # until it has mixed again, its old model must not be the result of the run
         last_round = await self.agree_on_skipping(found.round)
         await self.adopt_model(msgspec.structs.replace(found, params=params))
         self.state.downloaded_round = last_round
