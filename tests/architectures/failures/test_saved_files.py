@@ -8,7 +8,19 @@ import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, allreduce, dedloc, dpsgd, easgd, edgegossip, fedavg, gossip, moshpit, rna, wagma
+from rolecall.architectures import (
+    adpsgd,
+    allreduce,
+    dedloc,
+    dpsgd,
+    easgd,
+    edgegossip,
+    fedavg,
+    gossip,
+    moshpit,
+    rna,
+    wagma,
+)
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.saved_states import read_snapshot
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint

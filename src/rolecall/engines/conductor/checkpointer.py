@@ -67,6 +67,8 @@ class Checkpointer:
     def __init__(self, run: RunState, checkpoints: Checkpoints, call: CallAll, places: RolePlaces) -> None:
         self._run, self._checkpoints, self._call, self._places = run, checkpoints, call, places
         self._round = checkpoints.resumed.round if checkpoints.resumed is not None else 0
+        self._unfinished_round = 0
+        """`_round` when `finish` was first called."""
         self._limit = checkpoints.every or 1
         """After how many rounds since the last checkpoint all wait for the next."""
         self._waiting: set[str] = set()
@@ -358,6 +360,8 @@ class Checkpointer:
         """
         stopped_s = self._run.elapsed_s
         async with self._taking:
+            if not self._running.cancel_called:  # else this is another attempt, after a restart
+                self._unfinished_round = self._round
             self._running.cancel()
             done = max((await self._hold_at(0)).values(), default=0)
             if self._run.routines and not (done or self._round):
@@ -376,7 +380,7 @@ class Checkpointer:
                 await self._all_wait()
             if self._written is not None:  # what a checkpoint must include depends on what has been saved before
                 await self._written.wait()
-            self._round += done
+            self._round = self._unfinished_round + done
             if scope.cancelled_caught:
                 self._report_unsaved("not all roles finished the round in time")
                 return
@@ -450,16 +454,18 @@ class Checkpointer:
             self._last_tests.update({test.role.home: test for test in tests})
             tests = [test for node, test in self._last_tests.items() if taken.holder and node == taken.holder.home]
         else:
-            if taken.holder in taken.counters and self._keeps_privacy_account(taken.holder):
-                self._round = taken.counters[taken.holder]  # a round that the budget refused has begun, but is not done
+            if taken.holder in taken.counters and self._counts_rounds(taken.holder):
+                self._round = taken.counters[taken.holder]  # a round may have been repeated, or refused by a budget
             tests = [test for test in tests if test.values["round"] == self._round]
         checkpoint = msgspec.structs.replace(
             taken.checkpoint, round=self._round, score=self._score(tests, taken.holder)
         )
         return taken._replace(checkpoint=checkpoint)
 
-    def _keeps_privacy_account(self, role: RoleId) -> bool:
-        return bool(getattr(self._run.roles[role].role_class, "keeps_privacy_account", False))
+    def _counts_rounds(self, role: RoleId) -> bool:
+        """Return whether the `round` in a role's state is known to be that of the run; safe points only suggest it."""
+        counts = getattr(self._run.roles[role].role_class, "_counts_rounds", None)
+        return counts is not None and role in started_roles(self._run) and bool(counts())
 
     def _score(self, tests: list[Metric], holder: RoleId | None) -> float | None:
         """Return the score of a checkpoint from the tests of its round; of several peers, the mean."""
@@ -570,7 +576,7 @@ class Checkpointer:
     def _write_now(self, taken: _Taken) -> None:
         self._note_frozen(taken)
         self._checkpoints.write(self._add_metrics(taken.checkpoint, taken.metrics), taken.model, taken.best_model)
-        self._run.saved_round = taken.checkpoint.round
+        self._run.saved_round, self._checkpoints.model_role = taken.checkpoint.round, taken.holder
 
     def _write_failed(self, taken: _Taken) -> None:
         known = self._checkpoints.unsent

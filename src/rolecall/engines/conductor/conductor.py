@@ -181,7 +181,7 @@ class Conductor:
                     is_kept = await self._keep_despite_losses()
             finally:
                 self._routines.close()
-            if self._checkpointer is not None and run.failure is None:
+            if self._checkpointer is not None and run.failure is None and not is_kept:
                 await self._checkpointer.finish()
             if run.stopped:
                 self.result.status = "stopped"
@@ -264,11 +264,13 @@ class Conductor:
             self._run.log("warning", DEPLOYMENT, f"the states of the roles are lost: {error}")
 
     async def _keep_despite_losses(self) -> bool:
-        """Keep the final states, and again if a role that the run needs is lost meanwhile; return whether it worked."""
+        """Save and keep the final states, again if a needed role is lost meanwhile; return whether it worked."""
         while True:
             await self.supervisor.settle()
             count = self.supervisor.awaited_count
             try:
+                if self._checkpointer is not None:
+                    await self._checkpointer.finish()
                 await self._keep(with_failed=False)
             except RolecallError:  # raised by the next attempt, outside of the task group
                 return False

@@ -35,6 +35,7 @@ class FinalStates:
 
     def __init__(self, run: RunState, connections: Connections, call: CallAll) -> None:
         self._run, self._connections, self._call = run, connections, call
+        self._tried: set[RoleId] = set()
 
     async def collect(self, result: RunResult, with_failed: bool) -> dict[str, Exception]:
         """Complete a result; return the errors of nodes that have not answered."""
@@ -61,8 +62,11 @@ class FinalStates:
             return failures
         if holder is not None:
             result.final = await self._final_params(holder, nodes[holder], result.states, failures)
+            if result.final is None and holder not in (*started, *self._tried) and nodes[holder] in failures:
+                self._tried.add(holder)  # it was lost just now, and a peer may stand in for it
+                return await self.collect(result, with_failed)
             if not with_failed:
-                await self._keep_final(result.final)
+                await self._keep_final(result.final, holder)
             result.tied_names = summaries[nodes[holder]][holder].tied_names
             await collect_best(self._run, self._call, holder, is_between_rounds=True)
             await self._keep_best(result, holder, nodes[holder])
@@ -72,9 +76,12 @@ class FinalStates:
             self._run.log("warning", "model", f"{named} has no parameters in its state, so the run has no model")
         return failures
 
-    async def _keep_final(self, final: Tensors | None) -> None:
+    async def _keep_final(self, final: Tensors | None, holder: RoleId) -> None:
+        """Write the final model unless the last checkpoint has; its peer may have been lost since."""
         checkpoints = self._run.checkpoints
-        if final is not None and checkpoints is not None and checkpoints.is_model_stale:
+        if final is None or checkpoints is None:
+            return
+        if checkpoints.is_model_stale or checkpoints.model_role not in (None, holder):
             try:
                 await anyio.to_thread.run_sync(checkpoints.write_final, final)
             except OSError as error:

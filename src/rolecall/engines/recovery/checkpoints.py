@@ -105,6 +105,8 @@ class Checkpoints:
         """The round that this run has written to `best-model.safetensors`."""
         self.model_round: int | None = None
         """The round of the model that this run has written to `model.safetensors`."""
+        self.model_role: RoleId | None = None
+        """The role whose model that is."""
         self.is_model_stale = False
         """Whether the latest checkpoint was not saved, so that `model.safetensors` is of an earlier round or run."""
         self.frozen = resumed.frozen if resumed is not None else None

@@ -30,6 +30,7 @@ from rolecall.architectures.base.tolerance import (
     RoundHooks,
     Sent,
     ask_optional,
+    has_own_hook,
     is_packaged_role,
     overrides,
 )
@@ -63,6 +64,11 @@ class RoundCoordinator(RoundHooks):
     _kept_in_snapshots: ClassVar[tuple[str, ...]] = ("_most_clients", "_skipped_in_a_row")
 
     rounds: int = options.ROUNDS
+
+    @classmethod
+    def _counts_rounds(cls) -> bool:
+        """Return whether checkpoints can take their round from the state; a user's own loop may not update it."""
+        return getattr(cls, "keeps_privacy_account", False) or not has_own_hook(cls, "run")
 
     @rc.task(resumable=True)
     async def run(self) -> None:
