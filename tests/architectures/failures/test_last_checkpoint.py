@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg, ps
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
-from rolecall.engines.recovery.checkpoints import checkpoints_for
+from rolecall.engines.recovery.checkpoints import Checkpoints, checkpoints_for
 from rolecall.learn import LogisticRegression
 
 
-def build(builder, **options):
+def build(builder, model=LogisticRegression, **options):
     given = {"clients": 3, "rounds": 4, "test_every": 1, "devices": "edge", "network": "wifi", "seed": 1}
-    return builder.app(LogisticRegression, "digits", **given, **options)
+    return builder.app(model, "digits", **given | options)
 
 
 @pytest.fixture
@@ -40,6 +42,23 @@ def crash(tmp_path, monkeypatch):
     return run
 
 
+@pytest.fixture
+def written(monkeypatch):
+    """Return the list of the checkpoints that are written, each with its last and best model."""
+    found = []
+
+    def write(self, *saved, original=Checkpoints.write):
+        found.append(saved)
+        original(self, *saved)
+
+    monkeypatch.setattr(Checkpoints, "write", write)
+    return found
+
+
+def list_test_times(history):
+    return [time_s for time_s, _ in history.curve("accuracy", over="time_s")]
+
+
 @pytest.mark.parametrize(("builder", "node"), [(fedavg, "server"), (dpsgd, "node1")])
 def test_a_crash_after_the_last_round(builder, node, crash):
     app = rc.with_policy(build(builder), "rerun" if builder is fedavg else "continue")
@@ -51,10 +70,30 @@ def test_a_crash_after_the_last_round(builder, node, crash):
         assert builder is dpsgd or history.final.distance(whole.final) == 0
 
 
-def test_a_round_that_is_repeated_for_a_lost_shard_counts_once(crash):
-    app = rc.with_policy(build(ps, shards=2), "rerun")
-    whole, _, _ = crash(app)
-    history, _, directory = crash(app, "shard1", whole.curve("accuracy", over="time_s")[0][0] + 0.001, every=1)
+def test_a_round_that_is_repeated_for_a_lost_shard_counts_once(crash, written):
+    app = rc.with_policy(build(ps, shards=2, rounds=8, test_every=2), "rerun")
+    first_s, second_s, *_ = list_test_times(crash(app, every=2)[0])
+    written.clear()
+    history, _, directory = crash(app, "shard1", first_s + 0.75 * (second_s - first_s), every=2)
     assert "shard1" in history.lost_nodes
-    assert read_checkpoint(directory / "last-checkpoint.safetensors").round == 4
+    assert sorted({checkpoint.round for checkpoint, *_ in written}) == [2, 4, 6, 8]
     assert read_checkpoint(directory / "best-checkpoint.safetensors").round == history.best_round
+
+
+def test_a_shard_may_be_lost_at_any_time_of_a_round(crash):
+    app = rc.with_policy(build(ps, shards=2, rounds=3), "continue", "shard*/shard")
+    first_s, second_s, _ = list_test_times(crash(app)[0])
+    for at_s in np.linspace(first_s, second_s, 16):
+        assert len(list_test_times(crash(app, "shard1", at_s)[0])) == 3
+
+
+def test_saved_models_keep_their_frozen_layers_if_the_server_is_lost_meanwhile(crash, written):
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Flatten(), nn.Linear(64, 8).requires_grad_(False), nn.Linear(8, 10))
+    app = rc.with_policy(build(fedavg, net, clients=2, rounds=2), "rerun")
+    for tested_s in list_test_times(crash(app, every=1)[0]):
+        for delay_s in np.linspace(0.002, 0.03, 8):
+            history, _, directory = crash(app, "server", tested_s + delay_s, every=1)
+            files = [rc.Tensors.load(directory / f"{name}.safetensors") for name in ("model", "best-model")]
+            assert [len(model) for model in (history.final, history.best, *files)] == [4] * 4
+    assert {len(model) for _, *models in written for model in models if model is not None} == {4}

@@ -206,6 +206,12 @@ async def record_release(role: rc.Role, release: PrivacyRelease, lost_rounds: in
     return spending
 
 
+def repeat_round(role: rc.Role, task: str) -> None:
+    """Do not count the last safe point of a task towards the next checkpoint, since it passes that point again."""
+    if (gate := _get_host(role).node.gate) is not None and gate.begun.get(routine := f"{role.id}.{task}"):
+        gate.begun[routine] -= 1
+
+
 def align_with_checkpoints(role: rc.Role, round: int) -> None:
     """Count the safe points of `main` from the last checkpoint; a peer that has returned did not stop there."""
     if (gate := _get_host(role).node.gate) is not None and gate.round is not None:

@@ -365,7 +365,7 @@ class Checkpointer:
             self._running.cancel()
             done = max((await self._hold_at(0)).values(), default=0)
             if self._run.routines and not (done or self._round):
-                if not self._run.stopped:
+                if not self._run.stopped and self._run.failure is None:
                     cure = "Await self.safe_point() there, or make a resumable task the start call"
                     logger.warning("checkpoints: none was saved, since no routine has passed a safe point. %s.", cure)
                 return
@@ -476,7 +476,7 @@ class Checkpointer:
         scored = self._rule.score(values)  # only the peer that decides logs the score
         return None if scored is None else float(scored[1])
 
-    async def _take(self) -> _Taken:
+    async def _take(self, *, is_retry: bool = False) -> _Taken:
         """Collect the snapshots of all roles, the metrics so far, and the last and the best model."""
         answers, failures = await collect_snapshots(self._run, self._places, self._call, "checkpoint")
         for node, error in failures.items():
@@ -503,7 +503,12 @@ class Checkpointer:
         if self._is_asynchronous:
             self._round = max((counters[role] for role in self._asynchronous & counters.keys()), default=self._round)
         holder = self._find_holder(states, kept)
-        model, best_model = await self._models(holder, states[holder]) if holder in states else (None, None)
+        try:
+            model, best_model = await self._models(holder, states[holder]) if holder in states else (None, None)
+        except RolecallError:
+            if is_retry or holder in started_roles(self._run):
+                raise
+            return await self._take(is_retry=True)  # a peer may stand in for one that was lost just now
         self.restart_snapshots = {
             role: saved for role, saved in self.restart_snapshots.items() if role not in roles and self._is_driven(role)
         }
@@ -537,7 +542,9 @@ class Checkpointer:
     async def _models(self, holder: RoleId, state: Any) -> tuple[Tensors | None, Tensors | None]:
         """Return the whole last model, and the best unless it has been written already."""
         node = self._places.node_of(holder)
-        whole, _ = await self._call(Agent.whole_model, holder, nodes=[node])
+        whole, failures = await self._call(Agent.whole_model, holder, nodes=[node])
+        if failures:  # its state alone may lack frozen layers
+            raise RolecallError(f"{node}: {failures[node]}") from failures[node]
         model = whole.get(node) or params_of(state)
         await collect_best(self._run, self._call, holder, is_between_rounds=holder not in self._unawaited)
         if self._run.best is self._checkpoints.saved_best:

@@ -106,6 +106,8 @@ class FinalStates:
         async for _, whole in self._connections.call(Agent.whole_model, {node: (role,)}, failures):
             if whole is not None:
                 return whole
+        if node in failures:  # its state alone may lack frozen layers
+            return None
         return params_of((found if role in found else await self._states({node: [role]}, failures)).get(role))
 
     async def _states(self, wanted: Mapping[str, list[RoleId]], failures: dict[str, Exception]) -> dict[str, Any]:
@@ -139,11 +141,11 @@ async def collect_best(run: RunState, call: CallAll, holder: RoleId, *, is_betwe
 
 
 async def whole_best(run: RunState, call: CallAll, holder: RoleId, node: str, last: Tensors | None) -> Tensors | None:
-    """Return the best model with the frozen and personal layers that the last model has."""
+    """Return the best model with the frozen and personal layers that the last model has; None if they are lost."""
     held = None if run.best is None else run.best.model
     if held is None:
         return None
     if last is None or held.params.spec == last.spec:
         return held.params
-    whole, _ = await call(Agent.whole_model, holder, held, nodes=[node])
-    return whole.get(node) or held.params
+    whole, failures = await call(Agent.whole_model, holder, held, nodes=[node])
+    return None if failures else whole.get(node) or held.params

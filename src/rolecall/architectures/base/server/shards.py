@@ -18,7 +18,7 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import extend_role
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, repeat_round
 from rolecall.architectures.base.rounds.trees import derive_deadline
 from rolecall.architectures.base.server.gradients import GradientMean, GradientServer, make_gradient
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
@@ -164,6 +164,7 @@ class ShardCoordinator(rc.Extension, GradientServer):
     """
 
     shards: rc.Group[ParameterShard] = rc.many()
+    _is_in_round = False
 
     async def _prepare(self) -> None:
         await super()._prepare()
@@ -191,13 +192,26 @@ class ShardCoordinator(rc.Extension, GradientServer):
             except _ShardsChanged:
                 why = "the shards have changed"
             except QuorumMissed as missed:
-                failures = missed.failures.items()
-                lost = [error for who, error in failures if who in self._all_shards and isinstance(error, RoleLost)]
-                if not lost and self.shards.ids == self._all_shards.ids:
-                    raise
+                lost = self._list_lost_shards(missed.failures)
+                if not lost and self.shards.ids == self._all_shards.ids:  # the workers may have noticed a loss first
+                    asked = await self._all_shards.within(quorum=0).call(ParameterShard.release, [])
+                    if not (lost := self._list_lost_shards(asked.failures)):
+                        raise
                 why = summary_of(lost[0]) if lost else "the shards have changed"
                 restore_states(self, self._before_round)  # also forgets the jobs that failed because of the shard
             self.logger.warning("round %d starts again from the last model: %s", self.state.round + 1, why)
+            if self._is_in_round:
+                self._is_in_round = False
+                repeat_round(self, "run")
+
+    def _list_lost_shards(self, failures: Mapping[Any, BaseException]) -> list[RoleLost]:
+        return [error for who, error in failures.items() if who in self._all_shards and isinstance(error, RoleLost)]
+
+    async def _run_round(self, round: int, params: Tensors) -> Tensors:
+        self._is_in_round = True
+        params = await super()._run_round(round, params)
+        self._is_in_round = False
+        return params
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         if self.shards.ids != self._all_shards.ids:
@@ -263,8 +277,12 @@ class ShardClient(rc.Extension, PushWorker):
     async def _pull(self, pulled: PulledModel | None, job: Job) -> Tensors:
         if self._spec is None:
             self._spec = (await self.compute(self.model.parameters, cost=0)).spec
-        replies = await self.shards.call(ParameterShard.pull, job.clock)
+        shards = self.shards
+        # The coordinator may already do without a shard whose loss this worker notices only now.
+        replies = await shards.within(quorum=1).call(ParameterShard.pull, job.clock)
         parts = {shard: await self._accept_model(reply) for shard, reply in replies.items()}
+        if replies.failures and sum(map(len, parts.values())) < len(self._spec):
+            raise QuorumMissed(f"{self.id}: shards.pull", len(shards), len(replies), replies.failures)
         self._names = {shard: list(part) for shard, part in parts.items()}
         largest = max(parts.values(), key=lambda part: part.nbytes)
         return await merging(self, largest, join_tensors, parts.values(), self._spec)
