@@ -73,3 +73,39 @@ def test_another_run_in_the_directory_of_the_checkpoints_gets_a_warning(tmp_path
     assert "at the same time" not in caplog.text
     run(1, observers=[intrude])
     assert "at the same time" in caplog.text
+
+
+def test_a_run_keeps_its_partition_while_another_begins_and_ends():
+    calls = []
+
+    def split(data, clients, rng):
+        calls.append(clients)
+        return np.array_split(np.arange(len(data)), clients)
+
+    class Nesting(rc.Role):
+        async def main(self):
+            shard("digits", split, 0, 2)
+            await rc.run(fedavg.app(LogisticRegression, "digits", clients=2, rounds=1))
+            shard("digits", split, 1, 2)
+
+    rc.run_sync(rc.App(name="outer", nodes={"a": rc.NodeSpec()}, roles={"a": {"nesting": rc.RoleSpec(Nesting)}}))
+    assert calls == [2]
+
+
+def test_a_transform_that_is_set_after_a_run_is_applied():
+    class Samples:
+        x, y, factor = load("digits").x, load("digits").y, 1
+
+        def __len__(self):
+            return len(self.y)
+
+        def __getitem__(self, at):
+            return self.x[at] * self.factor, self.y[at]
+
+    def train(data):
+        return rc.run_sync(fedavg.app(LogisticRegression, data, clients=2, rounds=1, test="digits"), seed=0).digest
+
+    used, fresh = Samples(), Samples()
+    before = train(used)
+    used.factor = fresh.factor = -1
+    assert before != train(used) == train(fresh)

@@ -34,7 +34,7 @@ from rolecall.architectures.base.families.peers import finish_peers
 from rolecall.architectures.base.host import may_return, merging, tolerates_losses
 from rolecall.architectures.base.peers.catching_up import RejoiningReplica, wait_for_majority, wait_for_restarts
 from rolecall.architectures.base.peers.matchmaking import PATIENCE, choose_cut_off
-from rolecall.architectures.base.tolerance import Tolerant, overrides, without_waiting
+from rolecall.architectures.base.tolerance import Tolerant, has_own_hook, overrides, without_waiting
 from rolecall.architectures.base.training.local import copy_states, restore_states
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.core.errors import summary_of
@@ -272,6 +272,10 @@ class StepCoordinator(Tolerant):
 
     _members_before_move: list[rc.RoleId] | None = None
     _kept_in_moves = ("_members_before_move",)
+
+    @classmethod
+    def _counts_rounds(cls, task: str) -> bool:
+        return task == "run" and not has_own_hook(cls, "run")
 
     @cached_property
     def _formation(self) -> _Formation:

@@ -37,6 +37,7 @@ from rolecall.architectures.base.families.groups import (
 from rolecall.architectures.base.families.peers import finish_peers, prepare_peers
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.matchmaking import NEAR_S, JoinRequest
+from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.core.options import Configurable, check_values
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
@@ -110,6 +111,9 @@ class DeDLOCWorker(SharedStepPeer, takes="rounds batch_size lr test_every deadli
             progress.total = await self.share_progress(round, samples)
             progress.reported = samples
             self.wake_waiters()
+
+    def _may_send_pieces(self) -> bool:
+        return not has_own_hook(type(self), "reduce_part", "pack")
 
     def divide_work(self, requests: Mapping[rc.RoleId, JoinRequest]) -> dict[rc.RoleId, float]:
         # A helper that has stopped answering cannot be told from a slow one, so a second attempt uses none.

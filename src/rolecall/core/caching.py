@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
 _clearers: list[Callable[[], None]] = []
+_runs: set[object] = set()
 
 
 def cache_for_run(function: F) -> F:
@@ -17,7 +19,24 @@ def cache_for_run(function: F) -> F:
     return cast(F, cached)
 
 
+def clear_with_run_caches(clear: Callable[[], None]) -> None:
+    """Have a cache of another kind cleared together with these."""
+    _clearers.append(clear)
+
+
 def clear_run_caches() -> None:
-    """Forget the results of all functions with `cache_for_run`."""
-    for clear in _clearers:
+    """Forget the results of all functions with `cache_for_run`, unless a run is still using them."""
+    for clear in () if _runs else _clearers:
         clear()
+
+
+@contextmanager
+def using_run_caches() -> Generator[None]:
+    """Clear the caches before and after a run."""
+    clear_run_caches()
+    _runs.add(run := object())
+    try:
+        yield
+    finally:
+        _runs.remove(run)
+        clear_run_caches()

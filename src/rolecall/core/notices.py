@@ -15,7 +15,7 @@ _logged: dict[str, None] = {}
 def warn_once(message: str, key: str | None = None) -> None:
     """Log a warning, unless this process has logged it already, or another one with the same `key`.
 
-    The end of a script's run lets each be logged again.
+    When `rc.run` ends, each can be logged again.
     """
     with _lock:  # two training threads could both find it missing
         is_new = _logged.pop(key or message, True)

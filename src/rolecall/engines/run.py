@@ -29,7 +29,6 @@ from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import seed_models
 from rolecall.app.spec import App, OnFailure, with_fields
 from rolecall.app.validation import validate
-from rolecall.core.caching import clear_run_caches
 from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, RolecallError, nearest
 from rolecall.core.ids import RoleId
 from rolecall.core.notices import forget_warnings
@@ -368,7 +367,6 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
         raise
     finally:
         state.cache.clear()
-        clear_run_caches()
         if state.is_script:
             forget_warnings()  # or the next run would look as if the cause were gone
         state.best = None

@@ -204,6 +204,9 @@ def test_what_cannot_succeed_fails_with_the_cause(role, message):
 
 
 class Uneven(Member):
+    def _may_send_pieces(self):
+        return True
+
     def divide_work(self, requests):
         return {who: int(who.home[4:]) ** 2 for who in requests}
 

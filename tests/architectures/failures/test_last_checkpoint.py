@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import msgspec
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedavg, ps
+from rolecall.architectures import allreduce, dpsgd, fedavg, ps
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.engines.recovery.checkpoints import Checkpoints, checkpoints_for
@@ -59,15 +60,16 @@ def list_test_times(history):
     return [time_s for time_s, _ in history.curve("accuracy", over="time_s")]
 
 
-@pytest.mark.parametrize(("builder", "node"), [(fedavg, "server"), (dpsgd, "node1")])
+@pytest.mark.parametrize(("builder", "node"), [(fedavg, "server"), (allreduce, "node1"), (dpsgd, "node1")])
 def test_a_crash_after_the_last_round(builder, node, crash):
-    app = rc.with_policy(build(builder), "rerun" if builder is fedavg else "continue")
+    app = rc.with_policy(build(builder), "continue" if builder is dpsgd else "rerun")
     whole, end_s, _ = crash(app)
     for at_s in np.linspace(whole.metrics[-1].time_s, end_s, 16)[1:]:
         history, _, directory = crash(app, node, at_s)
         assert read_checkpoint(directory / "last-checkpoint.safetensors").round == 4
         assert rc.Tensors.load(directory / "model.safetensors").distance(history.final) == 0
         assert builder is dpsgd or history.final.distance(whole.final) == 0
+        assert read_checkpoint(directory / "best-checkpoint.safetensors").round == 4
 
 
 def test_a_round_that_is_repeated_for_a_lost_shard_counts_once(crash, written):
@@ -97,3 +99,23 @@ def test_saved_models_keep_their_frozen_layers_if_the_server_is_lost_meanwhile(c
             files = [rc.Tensors.load(directory / f"{name}.safetensors") for name in ("model", "best-model")]
             assert [len(model) for model in (history.final, history.best, *files)] == [4] * 4
     assert {len(model) for _, *models in written for model in models if model is not None} == {4}
+
+
+class Progress(msgspec.Struct):
+    done: int = 0
+
+
+class OwnLoop(fedavg.Coordinator):
+    progress = rc.State(Progress)
+
+    @rc.task(resumable=True)
+    async def fit(self) -> None:
+        while self.progress.done < self.rounds:
+            await self.safe_point()
+            self.state.params = await self.round(self.progress.done + 1, self.state.params or self.model.parameters())
+            self.progress.done += 1
+
+
+def test_a_coordinator_with_a_loop_of_its_own_is_counted_by_its_safe_points(crash):
+    app = msgspec.structs.replace(build(fedavg, coordinator=OwnLoop), start="server/coordinator.fit")
+    assert read_checkpoint(crash(app)[2] / "best-checkpoint.safetensors").round == 4

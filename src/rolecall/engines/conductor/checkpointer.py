@@ -12,6 +12,7 @@ import anyio.to_thread
 import msgspec
 
 from rolecall.app.main_metric import read_main_metric
+from rolecall.app.structure import calls
 from rolecall.core.errors import NodeLost, RolecallError, list_some
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, Metric, Record
@@ -67,8 +68,8 @@ class Checkpointer:
     def __init__(self, run: RunState, checkpoints: Checkpoints, call: CallAll, places: RolePlaces) -> None:
         self._run, self._checkpoints, self._call, self._places = run, checkpoints, call, places
         self._round = checkpoints.resumed.round if checkpoints.resumed is not None else 0
-        self._unfinished_round = 0
-        """`_round` when `finish` was first called."""
+        self._before_finish: int | None = None
+        """`_round` when `finish` was first called; it is called again if a node is restarted meanwhile."""
         self._limit = checkpoints.every or 1
         """After how many rounds since the last checkpoint all wait for the next."""
         self._waiting: set[str] = set()
@@ -360,8 +361,8 @@ class Checkpointer:
         """
         stopped_s = self._run.elapsed_s
         async with self._taking:
-            if not self._running.cancel_called:  # else this is another attempt, after a restart
-                self._unfinished_round = self._round
+            if self._before_finish is None:
+                self._before_finish = self._round
             self._running.cancel()
             done = max((await self._hold_at(0)).values(), default=0)
             if self._run.routines and not (done or self._round):
@@ -380,7 +381,7 @@ class Checkpointer:
                 await self._all_wait()
             if self._written is not None:  # what a checkpoint must include depends on what has been saved before
                 await self._written.wait()
-            self._round = self._unfinished_round + done
+            self._round = max(self._round, self._before_finish + done)  # a restarted node has counted none
             if scope.cancelled_caught:
                 self._report_unsaved("not all roles finished the round in time")
                 return
@@ -449,23 +450,29 @@ class Checkpointer:
             self._report_unsaved(str(error))
             return None
         finally:  # now, since the next rounds begin before this one is written
-            tests, self._tests = self._tests, []
+            tests, self._tests = self._tests, [] if self._before_finish is None else self._tests
         if self._is_asynchronous:  # there is no round in common: the last test on the node whose model is saved counts
             self._last_tests.update({test.role.home: test for test in tests})
             tests = [test for node, test in self._last_tests.items() if taken.holder and node == taken.holder.home]
         else:
-            if taken.holder in taken.counters and self._counts_rounds(taken.holder):
-                self._round = taken.counters[taken.holder]  # a round may have been repeated, or refused by a budget
+            if (counted := self._read_round(taken)) is not None:
+                self._round = counted  # a round may have been repeated, or refused by a budget
             tests = [test for test in tests if test.values["round"] == self._round]
         checkpoint = msgspec.structs.replace(
             taken.checkpoint, round=self._round, score=self._score(tests, taken.holder)
         )
         return taken._replace(checkpoint=checkpoint)
 
-    def _counts_rounds(self, role: RoleId) -> bool:
-        """Return whether the `round` in a role's state is known to be that of the run; safe points only suggest it."""
-        counts = getattr(self._run.roles[role].role_class, "_counts_rounds", None)
-        return counts is not None and role in started_roles(self._run) and bool(counts())
+    def _read_round(self, taken: _Taken) -> int | None:
+        """Return the round in the state of the started role, if its class vouches for it; safe points may mislead."""
+        started = calls(self._run.app)
+        for call in started:
+            role = RoleId(call.role)
+            if role in taken.counters and (role == taken.holder or len(started) == 1):
+                is_counted = getattr(self._run.roles[role].role_class, "_counts_rounds", None)
+                if is_counted is not None and is_counted(call.channel):
+                    return taken.counters[role]
+        return None
 
     def _score(self, tests: list[Metric], holder: RoleId | None) -> float | None:
         """Return the score of a checkpoint from the tests of its round; of several peers, the mean."""

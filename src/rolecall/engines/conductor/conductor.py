@@ -12,6 +12,7 @@ import anyio
 
 from rolecall.app.population import samples_of
 from rolecall.app.structure import calls
+from rolecall.core.caching import using_run_caches
 from rolecall.core.errors import NAMED, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
@@ -101,13 +102,14 @@ class Conductor:
         """
         stop = self._run.stop
         try:
-            if not stop.is_set():
-                await self._do((start, self._deploy, self._set_up), stop)
-            if stop.is_set():
-                self.result.status = "stopped"
-            else:
-                ready()
-                await self._do((self._work,))
+            with using_run_caches():
+                if not stop.is_set():
+                    await self._do((start, self._deploy, self._set_up), stop)
+                if stop.is_set():
+                    self.result.status = "stopped"
+                else:
+                    ready()
+                    await self._do((self._work,))
         except Exception as failure:
             if self._worked:
                 leaving(failure, self.result)

@@ -91,6 +91,8 @@ class FinalStates:
         """Put the best model into the result, and into its file: the run may have ended without a checkpoint."""
         best, checkpoints = self._run.best, self._run.checkpoints
         result.best = await whole_best(self._run, self._call, holder, node, result.final)
+        if best is not None and best.model is not None and result.best is None:
+            self._run.log("warning", node, "it was lost with the frozen or personal layers of the best model")
         if best is None or result.best is None:
             return
         result.best_round = best.tested.round

@@ -97,7 +97,7 @@ def _exclude_stragglers(run: RunState, peers: list[RoleId], states: Mapping[Role
     if len(connected) < len(peers):
         run.warn_once(
             "model",
-            f"{min(set(peers).difference(connected))} has lost contact with other peers and trained on without them. "
+            f"{min(set(peers).difference(connected))} has lost contact with other peers, and lacks their last rounds. "
             "The run returns the model of a peer that stayed connected",
         )
     newest = max(states[peer].round for peer in connected)

@@ -18,7 +18,6 @@ from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, StopAfter, Topology
 from rolecall.app.structure import role_ids
 from rolecall.core import errors
-from rolecall.core.caching import clear_run_caches
 from rolecall.core.error_kinds import describe_causes
 from rolecall.core.files import script_name
 from rolecall.core.ids import RoleId, select
@@ -125,7 +124,6 @@ class RunState:
         """See `NodeOptions`."""
         self.outdated_round = 0
         """See `DeployRequest`."""
-        clear_run_caches()
         self.cache = RunCache()
         """What the nodes in this process share."""
         self.process_of: dict[str, object] = {}

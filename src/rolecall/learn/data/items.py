@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
+from rolecall.core.caching import clear_with_run_caches
 from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
@@ -53,6 +54,7 @@ _AT_ONCE = 256
 _COMPARED_ITEMS: Final = 1_000
 _PLAIN: Final = WeakValueDictionary[int, Any]()
 """The user's datasets, by `id`, that were found to hold nothing but their `x` and `y`."""
+clear_with_run_caches(_PLAIN.clear)
 _BY_SAMPLE: Final = ("targets", "labels", "data", "samples", "imgs", "x", "y", "X", "Y")
 """Usual names of the attributes of a data set that have a value for each sample."""
 OWN_LOOPS: Final = "give TorchModel train= and evaluate=, functions of (module, loader, context)"

@@ -45,7 +45,7 @@ ATTEMPTS: Final = 3
 """How often the same group may fail at one step."""
 _WAVES_MAX: Final = 8
 _PIECE_BYTES_MIN: Final = 270_000
-"""A link joins messages of up to 256 KiB, which would then arrive together."""
+"""Just above 256 KiB: a link joins smaller messages, which would then arrive together."""
 
 
 class GroupAverage(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ def _describe_loss(who: rc.RoleId) -> rc.errors.RoleLost:
 def _count_waves(mine: Tensors, roster: Roster) -> int:
     """Return in how many pieces each part is sent, so that the first means return while later pieces are sent.
 
-    Equal parts need none: they already use both directions of each line.
+    A wave is one piece for each reducer. Equal parts need only one: they already use both directions of a line.
     """
     if roster.fractions.keys() == roster.weights.keys() and len(set(roster.fractions.values())) == 1:
         return 1
@@ -203,6 +203,10 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             return CallerError(f"{problem}: it stalls for longer than deadline_s={self.deadline_s}. Raise deadline_s.")
         return CallerError(f"{problem}: {summary_of(error)}")
 
+    def _may_send_pieces(self) -> bool:
+        """Return whether the reducers treat each value by itself, so that a part may be sent in several pieces."""
+        return False
+
     async def _exchange_parts(self, mine: Tensors, step: int, roster: Roster) -> Tensors:
         weight = roster.weights[self.id]
         if len(roster.weights) == 1 or not any(roster.weights.values()) or not mine.size:
@@ -211,8 +215,9 @@ class ElasticAllReduce(PartReducer, Matchmaker):
 
         def make_waves() -> list[dict[rc.RoleId, TensorPart]]:
             rng = None if self.codec is None else self.rng("part", step)
-            waves = [dict[rc.RoleId, TensorPart]() for _ in range(_count_waves(mine, roster))]
-            fractions = {(wave, who): part for wave in range(len(waves)) for who, part in roster.fractions.items()}
+            count = _count_waves(mine, roster) if self._may_send_pieces() else 1
+            waves = [dict[rc.RoleId, TensorPart]() for _ in range(count)]
+            fractions = {(wave, who): part for wave in range(count) for who, part in roster.fractions.items()}
             for (wave, who), piece in cut_tensors(mine, fractions).items():
                 name, values = (
                     f"{roster.name}/{wave}" if wave else roster.name,

@@ -62,7 +62,7 @@ class PeerState(_KeywordFields):
         sharing_state: the state of the sharing method, which `sharing_name` names.
         downloaded_round: the round that the node skips to after downloading the model of a peer that was ahead.
         reachable_peers: how many peers, including itself, it could average with in its last round; 0 if not tracked.
-        is_cut_off: whether it ran its last round without most of its peers.
+        is_cut_off: whether it ran its last round without most of its peers, or skipped it without their model.
         is_unmixed: whether it is meant to merge its neighbours' models, and no such merge has been recorded yet.
     """
 

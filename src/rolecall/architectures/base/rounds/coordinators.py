@@ -66,9 +66,9 @@ class RoundCoordinator(RoundHooks):
     rounds: int = options.ROUNDS
 
     @classmethod
-    def _counts_rounds(cls) -> bool:
-        """Return whether checkpoints can take their round from the state; a user's own loop may not update it."""
-        return getattr(cls, "keeps_privacy_account", False) or not has_own_hook(cls, "run")
+    def _counts_rounds(cls, task: str) -> bool:
+        """Return whether a task keeps the round of checkpoints in the state; a user's own loop may not."""
+        return getattr(cls, "keeps_privacy_account", False) or (task == "run" and not has_own_hook(cls, "run"))
 
     @rc.task(resumable=True)
     async def run(self) -> None:
