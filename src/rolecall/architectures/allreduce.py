@@ -183,8 +183,9 @@ class AllReduceWorker(RejoiningReplica):
             raise rc.Refused(f"it is not ready for step {round}")
         is_behind = round > self.state.round and self._before_step[0] < 0  # added at a resume, or saved while absent
         for source in self.peer_replicas.others if is_behind else ():
-            if await self.download_model(source) is not None and self.state.downloaded_round >= round:
-                self.state.round = self.state.downloaded_round
+            await self.download_model(source)
+            self.state.round = self.model_round
+            if self.state.round >= round:  # else the source is behind too
                 break
         if self._before_step[0] == round:  # only now is it certain that the aborted attempt has not counted
             restore_states(self, self._before_step[1])

@@ -219,10 +219,8 @@ class ElasticAllReduce(PartReducer, Matchmaker):
             waves = [dict[rc.RoleId, TensorPart]() for _ in range(count)]
             fractions = {(wave, who): part for wave in range(count) for who, part in roster.fractions.items()}
             for (wave, who), piece in cut_tensors(mine, fractions).items():
-                name, values = (
-                    f"{roster.name}/{wave}" if wave else roster.name,
-                    self.pack(piece, rng) if weight else None,
-                )
+                name = f"{roster.name}/{wave}" if wave else roster.name
+                values = self.pack(piece, rng) if weight else None
                 waves[wave][who] = TensorPart(name, len(roster.weights), step, rank, weight, values)
             return waves
 
