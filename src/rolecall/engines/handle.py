@@ -149,7 +149,7 @@ class ControlHandle:
 
         Raises:
             ConfigError: there is no such node, it has already joined, or it must be started with `rolecall node`.
-            LifecycleError: the run has ended before the node was ready.
+            LifecycleError: the run has ended. While it is ending, the call may instead return without any roles.
         """
         if self._join is None:
             raise not_ours(name)

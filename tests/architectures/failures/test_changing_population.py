@@ -147,16 +147,27 @@ def test_allreduce_workers_that_are_behind_in_a_checkpoint_download_the_model(ki
     assert [model.distance(whole.final) for model in resumed.models.values()] == [0, 0, 0]
 
 
-@pytest.mark.parametrize("engine", ["local", pytest.param("processes", marks=pytest.mark.integration)])
-async def test_a_join_does_not_outlive_the_run(engine):
+class Brief(rc.Role):
+    async def main(self):
+        self.log(begun=True)
+        await anyio.sleep(0.1)
+
+
+class NeverReady(rc.Role):
+    async def setup(self):
+        await anyio.sleep_forever()
+
+
+async def test_a_join_does_not_outlive_the_run():
     handles, joins = [], []
 
-    def join_at_the_end(record):
-        if getattr(record, "values", {}).get("round") == 2 and not joins and engine == "processes":
-            joins.append(asyncio.ensure_future(handles[0].join("client3")))
+    def join(record):
+        if "begun" in getattr(record, "values", {}):
+            joins.append(asyncio.ensure_future(handles[0].join("late")))
 
-    app = with_later(build(fedavg, clients=3, rounds=2, devices=None), "client3")
-    await rc.run(app, engine=engine, on_control=handles.append, observers=[join_at_the_end])
-    for joining in (*joins, handles[0].join("client3")):
+    nodes = {"first": rc.NodeSpec(), "late": rc.NodeSpec(join="later")}
+    roles = {"first": {"brief": rc.RoleSpec(Brief)}, "late": {"slow": rc.RoleSpec(NeverReady)}}
+    await rc.run(rc.App(name="brief", nodes=nodes, roles=roles), on_control=handles.append, observers=[join])
+    for wait in (lambda: joins[0], lambda: handles[0].join("late")):
         with anyio.fail_after(60), pytest.raises(rc.errors.LifecycleError, match="the run has ended"):
-            await joining
+            await wait()
