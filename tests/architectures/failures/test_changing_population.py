@@ -171,3 +171,13 @@ async def test_a_join_does_not_outlive_the_run():
     for wait in (lambda: joins[0], lambda: handles[0].join("late")):
         with anyio.fail_after(60), pytest.raises(rc.errors.LifecycleError, match="the run has ended"):
             await wait()
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+def test_a_join_in_a_task_of_the_handle_ends_with_the_run(engine):
+    def control(handle):
+        handle.tasks.append(lambda: handle.join("late"))
+
+    nodes = {"first": rc.NodeSpec(), "late": rc.NodeSpec(join="later")}
+    roles = {"first": {"brief": rc.RoleSpec(Brief)}, "late": {"slow": rc.RoleSpec(NeverReady)}}
+    assert rc.run_sync(rc.App(name="brief", nodes=nodes, roles=roles), engine=engine, on_control=control).status == "ok"

@@ -120,8 +120,7 @@ class Conductor:
             with anyio.CancelScope(shield=True):
                 if over is not None:
                     await over()
-                if self._handle is not None:
-                    self._handle._end()
+                self._end_joins()
                 await self._finish()
         if self._run.verify_messages:
             await self._verify()
@@ -189,9 +188,14 @@ class Conductor:
                 self.result.status = "stopped"
                 await self._call(Agent.drain)
                 await run.drained()
+            self._end_joins()  # or the admissions that are cancelled now would look complete
             tasks.cancel_scope.cancel()
         if not is_kept:
             await self._keep(with_failed=False)
+
+    def _end_joins(self) -> None:
+        if self._handle is not None:
+            self._handle._end()
 
     async def _count_admission(self, node: str) -> None:
         try:
