@@ -14,9 +14,9 @@ from typing import Any, Final, Literal, TypeAlias, overload
 
 import numpy as np
 
-from rolecall.core.caching import cache_for_run
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.ids import natural_key
+from rolecall.core.notices import warn_once
 from rolecall.core.site_policy import get_site_policy
 from rolecall.learn.data.access import data_path, require_allowed, reveal
 from rolecall.learn.data.dataset import ArrayDataset
@@ -262,12 +262,8 @@ def _warn_of_skipped(folder: Path) -> None:
     names = {path.name for path in folder.iterdir() if not path.name.lower().startswith((".", "~$", "readme"))}
     skipped = {name for name in names if name.lower().endswith(_OTHER_SUFFIXES) and not name.lower().endswith(SUFFIXES)}
     if skipped:
-        _log_skipped(folder.absolute(), ", ".join(map(repr, sorted(skipped)[:10])))
-
-
-@cache_for_run  # each client of a process looks at the folder
-def _log_skipped(folder: Path, names: str) -> None:
-    logger.warning("%s: skipped %s. If they are clients, save them as .csv or .parquet.", folder, names)
+        listed = ", ".join(map(repr, sorted(skipped)[:10]))
+        warn_once(f"{folder.absolute()}: skipped {listed}. If they are clients, save them as .csv or .parquet.")
 
 
 def _read_once(files: Files, label: str | int, options: Mapping[str, Any]) -> Tables:
