@@ -193,3 +193,44 @@ def test_override_without_annotations_gets_the_types_of_its_base(node):
     app = rc.App(name="x", nodes={"a": rc.NodeSpec(), "b": rc.NodeSpec()}, roles=roles, relationships=relationships)
     history = rc.run_sync(app, engine="sim" if node == "b" else "local")
     assert [*map(history.last, ("size", "half", "plain"))] == [6, 1.5, 8 if node == "a" else None]
+
+
+class LabelledBox(Box):
+    label: str = ""
+
+
+class Packing(rc.Role):
+    @rc.service
+    async def pack(self, size: int) -> Box:
+        return LabelledBox(size, "fragile")
+
+    @rc.stream
+    async def pack_all(self) -> AsyncIterator[Box]:
+        yield LabelledBox(1, "first")
+
+
+class Repacking(Packing):
+    async def pack(self, size):
+        return await super().pack(size) if size else None
+
+    async def pack_all(self):
+        yield LabelledBox(1, "first")
+
+
+class Ordering(rc.Role):
+    base: Packing = rc.one("other")
+    other: Repacking = rc.one()
+
+    async def main(self) -> None:
+        async with self.other.pack_all() as boxes:
+            labels = [box.label async for box in boxes]
+        labels += [(await each.pack(2)).label for each in (self.base, self.other)]
+        self.log(labels=" ".join(labels), is_empty=await self.other.pack(0) is None)
+
+
+def test_override_without_annotations_returns_subclasses_like_its_base():
+    roles = {"a": {"ordering": rc.RoleSpec(Ordering)}, "b": {"other": rc.RoleSpec(Repacking)}}
+    nodes = {"a": rc.NodeSpec(), "b": rc.NodeSpec()}
+    app = rc.App(name="x", nodes=nodes, roles=roles, relationships={"a/ordering": {"other": "b/other"}})
+    history = rc.run_sync(app, engine="sim")
+    assert (history.last("labels"), history.last("is_empty")) == ("first fragile fragile", True)

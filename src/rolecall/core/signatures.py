@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import types
 import typing
 from collections.abc import Callable
@@ -31,7 +32,8 @@ class Signature:
     """What a handler takes and returns, without `self`.
 
     A parameter without an annotation is decoded as that of the same name in the channel that is `overridden`, if that
-    holds structs, which would otherwise arrive from other nodes as dicts. The same goes for a type variable.
+    holds structs, which would otherwise arrive from other nodes as dicts. The same goes for the result, and for a type
+    variable.
     """
 
     def __init__(
@@ -53,6 +55,8 @@ class Signature:
         below = () if overridden is None else overridden.parameters
         inherited = {each.name: typing.Optional[each.hint] for each in below if _holds_structs(each.hint)}  # noqa: UP045
         self.parameters: tuple[Parameter, ...] = tuple(self._parameters(function, inherited | hints))
+        if "return" not in hints and overridden is not None and _holds_structs(result := overridden.result):
+            hints = hints | {"return": result if inspect.isasyncgenfunction(function) else typing.Optional[result]}  # noqa: UP045
         self.result = hints.get("return", Any)
         self._bindable = signature_of(function)
         self._text = _shown(self.parameters, self.result)
