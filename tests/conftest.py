@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import errno
 import gc
 import inspect
 import os
@@ -259,3 +260,25 @@ def docker_engine() -> Iterator[DockerEngine]:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(missing)
     with start_engine(gpus=True) as engine:
         yield engine
+
+
+@pytest.fixture
+def charge_run_directories(monkeypatch):
+    """Return a function that has each run directory report the size of its writes, which may raise `OSError`."""
+    from rolecall.observe.run_directory import RunDirectory
+
+    return lambda charge: monkeypatch.setattr(RunDirectory.__init__, "__defaults__", (charge,))
+
+
+@pytest.fixture
+def disk_full_once(charge_run_directories):
+    """Fail the sixth write to a run directory; the list has the sizes of all writes."""
+    sizes = []
+
+    def charge(size):
+        sizes.append(size)
+        if len(sizes) == 6:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    charge_run_directories(charge)
+    return sizes

@@ -166,7 +166,7 @@ def test_a_role_that_fails(run: Run, tmp_path: Path) -> None:
     assert done.err.splitlines()[1].startswith(f'  File "{HERE / "tiny_roles.py"}"')
     assert done.err.endswith("\nerror: n/role failed in main: ValueError: round 3 went wrong\n")
     model = only_run(tmp_path) / "model.safetensors"
-    assert done.out.splitlines()[-2] == f"the last parameters are in {model}"
+    assert done.out.splitlines()[-2] == f"the last saved parameters are in {model}"
     assert done.out.splitlines()[-1] == f"the traceback is in {only_run(tmp_path)}/log.txt"
     assert Tensors.load(model)["w"].shape == (2,)
     log = (only_run(tmp_path) / "log.txt").read_text()
@@ -390,3 +390,23 @@ def test_a_typo_in_a_python_application_is_shown_at_its_line(run: Run, tmp_path:
     (tmp_path / "mistyped_app.py").write_text("import rolecall as rc\napp = rc.Ap(name='x')\n")
     done = run(tmp_path / "mistyped_app.py")
     assert done.code == 2 and "app = rc.Ap(name='x')" in done.err and done.err.endswith("mistyped_app.py:2).\n")
+
+
+def test_a_run_that_one_failed_write_has_stopped_keeps_its_results(run, tmp_path, disk_full_once):
+    done = run(application(tmp_path, role={"options": {"rounds": 1_000_000}}), "--engine", "sim")
+    assert done.code == 5 and "No space left on device" in done.err
+    assert {"model.safetensors", "summary.json"} <= set(os.listdir(only_run(tmp_path)))
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+@pytest.mark.parametrize(("format", "is_stderr_full"), [("text", False), ("jsonl", True)])
+def test_output_on_a_full_disk_stops_the_run_cleanly(tmp_path, format, is_stderr_full):
+    path = application(tmp_path, role={"options": {"rounds": 1_000_000}})
+    command = [sys.executable, "-m", "rolecall", "run", str(path), "--runs-dir", str(tmp_path / "runs")]
+    with open("/dev/full", "w") as full:
+        stderr = full if is_stderr_full else subprocess.PIPE
+        done = subprocess.run([*command, "--format", format], stdout=full, stderr=stderr, text=True, check=False)
+    assert done.returncode == 141
+    assert is_stderr_full or done.stderr.startswith("warning: the output cannot be written (No space left on device)")
+    assert json.loads((only_run(tmp_path) / "summary.json").read_text())["status"] == "stopped"

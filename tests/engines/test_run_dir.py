@@ -152,3 +152,37 @@ def test_the_newest_run_is_found_whatever_its_name(tmp_path):
         (tmp_path / name / "metrics.jsonl").touch()
         os.utime(tmp_path / name, (changed_s, changed_s))
     assert locate_run(str(tmp_path)).name == "trial-10"
+
+
+def test_one_failed_write_loses_neither_the_model_nor_the_metrics(tmp_path, caplog, disk_full_once):
+    history = rc.run_sync(build(), engine="sim", run_dir=tmp_path / "a")
+    assert disk_full_once and "No space left" in caplog.text
+    assert rc.Tensors.load(tmp_path / "a/model.safetensors") == history.final
+    assert [metric.values for metric in read_metrics(tmp_path / "a")] == [metric.values for metric in history.metrics]
+    assert read_summary(tmp_path / "a")["status"] == "ok"
+
+
+def test_the_model_gets_the_last_space_on_the_disk_before_the_curve(tmp_path, charge_run_directories):
+    pytest.importorskip("matplotlib")
+    sizes = []
+    charge_run_directories(sizes.append)
+    rc.run_sync(build(), engine="sim", run_dir=tmp_path / "a")
+    size_of = {file.name: file.stat().st_size for file in (tmp_path / "a").iterdir()}
+    assert sizes.index(size_of["model.safetensors"]) < sizes.index(size_of["curve.png"])
+
+
+def test_a_directory_that_is_deleted_during_the_run_gets_its_metrics_back(tmp_path, caplog):
+    def delete(record):
+        if isinstance(record, rc.types.Metric) and (tmp_path / "a/app.yaml").exists():
+            shutil.move(tmp_path / "a", tmp_path / "moved")
+
+    history = rc.run_sync(build(), engine="sim", run_dir=tmp_path / "a", observers=[delete])
+    assert "removed during the run" in caplog.text
+    assert len(read_metrics(tmp_path / "a")) == len(history.metrics)
+    assert rc.Tensors.load(tmp_path / "a/model.safetensors") == history.final
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a directory to which even root cannot write")
+def test_unwritable_checkpoints_are_refused_before_training():
+    with pytest.raises(ConfigError, match=r"checkpoints: /proc cannot be written to .* writable directory"):
+        rc.run_sync(build(), checkpoints="/proc")

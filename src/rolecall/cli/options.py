@@ -161,14 +161,17 @@ def report_errors(debug: bool, *on_failure: Callable[[Failure], None]) -> Iterat
 
 def report_failure(failure: Failure, *, debug: bool) -> None:
     """Write a failure to stderr, after the frames of the user's code; `debug` shows all frames."""
-    sys.stderr.write(printable(failure.traceback if debug else failure.user_traceback))
-    notify(f"{'' if failure.status == 'aborted' else 'error: '}{failure.error}")
+    frames = failure.traceback if debug else failure.user_traceback
+    notify(f"{frames}{'' if failure.status == 'aborted' else 'error: '}{failure.error}")
 
 
 def notify(text: str) -> None:
-    """Write a line to stderr."""
-    sys.stderr.write(f"{printable(text)}\n")
-    sys.stderr.flush()
+    """Write a line to stderr, if that is possible."""
+    try:
+        sys.stderr.write(f"{printable(text)}\n")
+        sys.stderr.flush()
+    except OSError:  # such as a full disk, which must not keep a run from saving its results elsewhere
+        discard(sys.stderr)
 
 
 def discard(out: TextIO) -> None:

@@ -324,19 +324,24 @@ class _Session:
 
     def _sink_failed(self, recording: Recording, error: Exception) -> None:
         """Stop the run, in the writer's thread, since its records cannot be written."""
-        if isinstance(error, BrokenPipeError):
-            self.output_closed = True
+        if isinstance(error, OSError):  # the run directory raises `ConfigError`
+            self._close_output(error)
         else:
-            recording.write_error = error
+            recording.note_failed_record(error)
         self._interrupts.stop()
 
     def _show(self, show: Callable[[], None]) -> None:
-        """Call the reporter, unless the output has lost its reader."""
+        """Call the reporter, unless the output has failed."""
         try:
             if not self.output_closed:
                 show()
-        except BrokenPipeError:
-            self.output_closed = True
+        except OSError as error:
+            self._close_output(error)
+
+    def _close_output(self, error: OSError) -> None:
+        if not (self.output_closed or isinstance(error, BrokenPipeError)):
+            notify(f"warning: the output cannot be written ({error.strerror}), so the run stops. Send it elsewhere.")
+        self.output_closed = True
 
     def _last_words(self, exit_code: int) -> None:
         failure = failure_of(Aborted(exit_code - 128))

@@ -19,7 +19,7 @@ from rolecall.app.name_patterns import list_templates
 from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, with_fields
 from rolecall.app.structure import role_ids
-from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency
+from rolecall.core.errors import ApplicationFailed, ConfigError, DataError, MissingDependency, summary_of
 from rolecall.core.records import Observer, Record
 from rolecall.engines.history import History
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, read_checkpoint, write_checkpoint
@@ -40,8 +40,7 @@ class Recording:
     def __init__(self, directory: RunDirectory, info: RunInfo, notify: Callable[[str], object]) -> None:
         self.directory: RunDirectory = directory
         self.failed_history: History | None = None
-        self.write_error: Exception | None = None
-        """Why records are missing. The directory then gets no summary, which would mark it as complete."""
+        self._lacks_records = False
         self._info, self._notify, self._series = info, notify, Series((), info.main_metric, info.model_role)
 
     def begin(self, app: App, options: RunOptions, resumed: Checkpoint | None) -> None:
@@ -60,22 +59,27 @@ class Recording:
         self.directory.record(record)
         self._series.add(record)
 
+    def note_failed_record(self, error: Exception) -> None:
+        """Warn that no more records are written; the metrics are written again at the end."""
+        self._lacks_records = True
+        problem = str(error) if isinstance(error, ConfigError) else f"the run cannot be recorded: {summary_of(error)}"
+        self._warn(f"{problem.rstrip('.')}. log.txt ends here; the results are saved at the end, if possible.")
+
     def finish(
         self, history: History, *, is_submitted: bool, amend: Callable[[Summary, History], Summary] | None = None
     ) -> Summary:
         """Write the results, and return their summary; raise `ConfigError` if the run could not be recorded."""
-        if isinstance(error := self.write_error, ConfigError):
-            raise error
-        if error is not None:
-            raise ConfigError(str(self.directory.path), f"the run could not be recorded ({error})") from error
-        if is_submitted or history.failures:
+        self._recreate_directory()
+        if history.final is not None:  # first, since the disk may have room for little else
+            self.directory.save_model(history.final)
+        self._save_best(history)
+        if is_submitted or history.failures or self._lacks_records:
             self._replace_metrics(history)
         summary = _summary(history, self._info, self._series)
         if amend is not None:
             summary = amend(summary, history)
         self._draw()
-        self._save_best(history)
-        self.directory.finish(summary, history.final)
+        self.directory.finish(summary, None)
         return summary
 
     def fail(self, failure: Failure) -> Failure:
@@ -83,17 +87,26 @@ class Recording:
         failure = structs.replace(failure, architecture=self._info.architecture, run_dir=self._info.run_dir)
         if (history := self.failed_history) is not None:
             failure = structs.replace(failure, lost_nodes=history.lost_nodes, failures=history.failures)
-            if history.failures:
-                self._try_writing(partial(self._replace_metrics, history))
+            self._try_writing(self._recreate_directory)
             if history.final is not None:
                 self._try_writing(partial(self.directory.save_model, history.final))
                 self._try_writing(partial(self._save_best, history))
+            if history.failures or self._lacks_records:
+                self._try_writing(partial(self._replace_metrics, history))
         if (model := self.directory.path / "model.safetensors").exists():  # it may be that of a checkpoint
             failure = structs.replace(failure, model=str(model))
         if failure.status != "aborted":
             self._draw()
-        self._try_writing(partial(self.directory.fail, failure))
-        return failure
+        is_logged = self._try_writing(partial(self.directory.fail, failure))
+        return failure if is_logged else structs.replace(failure, traceback="")
+
+    def _recreate_directory(self) -> None:
+        if self.directory.recreate():
+            self._lacks_records = True
+            self._warn(f"{self.directory.path}: files were removed during the run. Only its results are saved again.")
+
+    def _warn(self, text: str) -> None:
+        self._notify(f"warning: {text}")
 
     def _replace_metrics(self, history: History) -> None:
         """Write the metrics anew, since a restarted conductor or role may have repeated rounds differently."""
@@ -111,12 +124,13 @@ class Recording:
         draw = partial(save_curves, series=self._series, title=self._info.name)
         self._try_writing(partial(self.directory.save_curve, draw))
 
-    def _try_writing(self, write: Callable[[], object]) -> None:
+    def _try_writing(self, write: Callable[[], object]) -> bool:
         try:
-            if self.write_error is None:
-                write()
-        except (ConfigError, MissingDependency) as error:
-            self._notify(f"warning: {error}" if isinstance(error, ConfigError) else str(error))
+            write()
+        except (ConfigError, DataError, MissingDependency) as error:
+            self._notify(str(error) if isinstance(error, MissingDependency) else f"warning: {error}")
+            return False
+        return True
 
 
 async def record_script(
@@ -150,7 +164,7 @@ async def record_script(
         made.begin(
             _locate_script(app), for_storage(structs.replace(options, runs_dir=str(directory.path.parent))), resumed
         )
-        return made, WriterThread(made.record, on_error=partial(setattr, made, "write_error")).__enter__()
+        return made, WriterThread(made.record, on_error=made.note_failed_record).__enter__()
 
     def end(outcome: History | BaseException) -> None:
         writer.__exit__(None, None, None)
@@ -164,7 +178,7 @@ async def record_script(
                 recording.failed_history = outcome.history
             is_error = isinstance(outcome, Exception)
             recording.fail(failure_of(outcome if is_error else KeyboardInterrupt("the run was interrupted")))
-        except (ConfigError, OSError) as error:
+        except (ConfigError, DataError, OSError) as error:
             logger.error("run_dir: %s", error)
 
     with stack:

@@ -159,7 +159,7 @@ class PlainProgress:
         self._flush()
         self.curve(_FINAL_HEIGHT)
         if failure.model is not None:
-            self.log(f"the last parameters are in {failure.model}")
+            self.log(f"the last saved parameters are in {failure.model}")
         if failure.run_dir is not None and failure.traceback:
             self.log(f"the traceback is in {failure.run_dir}/log.txt")
         if failure.run_dir is not None and self._simulated:

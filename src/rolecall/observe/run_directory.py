@@ -176,6 +176,12 @@ class RunDirectory:
         except OSError as error:
             raise ConfigError("run_dir", f"{path} cannot be created ({error.strerror or error})", hint=hint) from error
 
+    def recreate(self) -> bool:
+        """Create the directory again if it has been removed; return whether its metrics are gone."""
+        with self._recording():
+            self.path.mkdir(parents=True, exist_ok=True)
+            return not (self.path / "metrics.jsonl").exists()
+
     def save_app(self, app: App) -> None:
         """Write the expanded application; one of thousands of nodes keeps its ranges."""
         self._keep("app.yaml", partial(save, compact(app)))
@@ -193,7 +199,8 @@ class RunDirectory:
 
     def replace_metrics(self, metrics: Sequence[Metric]) -> None:
         """Write all metrics of an ended run anew."""
-        self._metrics.close()
+        with suppress(OSError):  # of lines that did not fit
+            self._metrics.close()
         text = "".join(line_of(event_of(metric)) for metric in metrics)
         self._keep("metrics.jsonl", lambda path: path.write_text(text, encoding="utf-8"))
 
@@ -230,7 +237,8 @@ class RunDirectory:
     def _audit_log(self) -> TextIO:
         """Open the audit log at the first audit record."""
         if self._audit is None:
-            self._audit = (self.path / "audit.jsonl").open("w", encoding="utf-8")
+            with self._recording():
+                self._audit = (self.path / "audit.jsonl").open("w", encoding="utf-8")
         return self._audit
 
     def _write(self, file: TextIO, text: str) -> None:

@@ -16,7 +16,7 @@ class _Relay(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            with suppress(BrokenPipeError):  # the next regular output reports that
+            with suppress(OSError):  # the next regular output reports that
                 self._send(sound_text(record.getMessage()))
         except Exception:  # a mistake in a role's call of its logger must not fail the role
             self.handleError(record)

@@ -26,6 +26,7 @@ import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any
 
 import msgspec
@@ -407,8 +408,11 @@ def checkpoints_for(
         raise ConfigError("checkpoint_every", "there is nowhere to write them", hint='Give checkpoints="a/directory"')
     try:
         place.mkdir(parents=True, exist_ok=True)
+        if file is None:  # a run may resume from a read-only volume, with a warning for each checkpoint
+            TemporaryFile(dir=place).close()
     except OSError as error:
-        raise ConfigError("checkpoints", f"{place} cannot be written to ({error.strerror or error})") from error
+        problem = f"{place} cannot be written to ({error.strerror or error})"
+        raise ConfigError("checkpoints", problem, hint="Give a writable directory") from error
     for used in {place, place if file is None else file.parent}:
         remove_unfinished(used, CHECKPOINT_FILES)
     data = _data_of(deployed)
