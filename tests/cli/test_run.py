@@ -410,3 +410,31 @@ def test_output_on_a_full_disk_stops_the_run_cleanly(tmp_path, format, is_stderr
     assert done.returncode == 141
     assert is_stderr_full or done.stderr.startswith("warning: the output cannot be written (No space left on device)")
     assert json.loads((only_run(tmp_path) / "summary.json").read_text())["status"] == "stopped"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems refuse such names")
+def test_a_run_resumes_in_a_directory_whose_name_cannot_be_decoded(rolecall, tmp_path, monkeypatch):
+    (home := tmp_path / os.fsdecode(b"M\xfcller")).mkdir()
+    monkeypatch.chdir(home)
+    path = application(tmp_path)
+    assert rolecall("run", path).code == 0
+    done = rolecall("run", "--resume", "runs", "--set", "rounds=5")
+    assert done.code == 0, done.err
+    assert sorted(json.loads(file.read_text())["rounds"] for file in home.glob("runs/*/summary.json")) == [3, 5]
+
+
+def test_resuming_from_runs_without_checkpoints_says_how_to_get_them(run, tmp_path):
+    run(application(tmp_path), "--engine", "sim")
+    done = run(application(tmp_path), "--engine", "sim", "--resume", tmp_path / "runs")
+    assert done.code == 2 and "--checkpoint-every" in done.err and "runs/last-checkpoint" not in done.err
+
+
+@pytest.mark.integration
+def test_roles_on_processes_print_characters_that_the_output_lacks(tmp_path):
+    role = "import rolecall as rc\nclass Printing(rc.Role):\n    async def main(self): print('class \\u75c5')\n"
+    (tmp_path / "printing.py").write_text(role)
+    path = application(tmp_path, "Printing", role={"class": "printing:Printing"}, import_from=[str(tmp_path)])
+    command = [sys.executable, "-m", "rolecall", "run", str(path), "--engine", "processes"]
+    env = {**os.environ, "PYTHONIOENCODING": "latin-1"}
+    done = subprocess.run(command, capture_output=True, text=True, env=env, cwd=tmp_path, check=False)
+    assert done.returncode == 0 and r"class \u75c5" in done.stdout, done.stderr

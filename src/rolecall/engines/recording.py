@@ -20,7 +20,7 @@ from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, with_fields
 from rolecall.app.structure import role_ids
 from rolecall.core.errors import ApplicationFailed, ConfigError, DataError, MissingDependency, summary_of
-from rolecall.core.records import Observer, Record
+from rolecall.core.records import Observer, Record, sound_text
 from rolecall.engines.history import History
 from rolecall.engines.recovery.checkpoint_file import Checkpoint, read_checkpoint, write_checkpoint
 from rolecall.engines.recovery.checkpoints import find_checkpoint, stateless
@@ -94,7 +94,7 @@ class Recording:
             if history.failures or self._lacks_records:
                 self._try_writing(partial(self._replace_metrics, history))
         if (model := self.directory.path / "model.safetensors").exists():  # it may be that of a checkpoint
-            failure = structs.replace(failure, model=str(model))
+            failure = structs.replace(failure, model=sound_text(str(model)))
         if failure.status != "aborted":
             self._draw()
         is_logged = self._try_writing(partial(self.directory.fail, failure))
@@ -218,7 +218,7 @@ def describe_run(app: App, architecture: str, engine: str, run_dir: Path) -> Run
         nodes=len(app.nodes) - len(templates),
         roles=counts.total(),
         rounds=rounds if isinstance(rounds, int) and not isinstance(rounds, bool) else None,
-        run_dir=str(run_dir),
+        run_dir=sound_text(str(run_dir)),
         main_metric=find_metric_name(app),
         model_role=app.model,
         role_counts=dict(counts),

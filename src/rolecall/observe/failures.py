@@ -10,6 +10,7 @@ from enum import IntEnum
 from rolecall.core import errors
 from rolecall.core.error_kinds import causes as causes
 from rolecall.core.error_kinds import find_kinds
+from rolecall.core.records import sound_text
 from rolecall.core.tracebacks import first_user_traceback, format_short_traceback
 from rolecall.observe.events import Failure
 
@@ -68,7 +69,7 @@ def failure_of(error: BaseException) -> Failure:
         )
     return Failure(
         status="failed",
-        error=_message(error),
+        error=sound_text(_message(error)),
         error_type=type(error).__name__,
         exit_code=int(exit_code_of(error)),
         traceback=errors.traceback_of(error, whole=True),

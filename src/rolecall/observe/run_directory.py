@@ -89,7 +89,7 @@ def for_storage(options: RunOptions) -> RunOptions:
 
 class _Manifest(msgspec.Struct):
     format: int
-    options: msgspec.Raw = msgspec.Raw(b"{}")
+    options: Any = {}
 
 
 def read_options(directory: Path) -> RunOptions | None:
@@ -102,12 +102,12 @@ def read_options(directory: Path) -> RunOptions | None:
     if not file.is_file():
         return None
     try:
-        manifest = msgspec.json.decode(file.read_bytes(), type=_Manifest)
+        manifest = msgspec.convert(json.loads(file.read_bytes()), _Manifest)  # msgspec refuses undecodable paths
         if manifest.format > FORMAT:
             problem = f"this run has format {manifest.format}, and this version of rolecall reads up to {FORMAT}"
             raise DataError(file, problem, "Upgrade rolecall")
-        return msgspec.json.decode(manifest.options, type=RunOptions)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        return msgspec.convert(manifest.options, RunOptions)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise DataError(file, f"the file is damaged: {error}", "Delete it, and give the options again") from error
 
 
@@ -243,7 +243,7 @@ class RunDirectory:
 
     def _write(self, file: TextIO, text: str) -> None:
         with self._recording():
-            self._charge(len(text.encode()))
+            self._charge(len(text.encode(errors="backslashreplace")))
             file.write(text)
             file.flush()
 

@@ -497,6 +497,9 @@ def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> 
             last = _CHECKPOINT.format("last")
             runs = [] if (file / last).exists() else file.glob(f"*/{last}")
             file = max(runs, key=lambda found: found.stat().st_mtime_ns, default=file / last)
+            if not file.exists() and any(file.parent.glob("*/metrics.jsonl")):
+                hint = "Start again without resume. The engine sim saves them only with --checkpoint-every"
+                raise ConfigError(f"resume {resume}", "none of the runs in it has a checkpoint", hint=hint)
     if file.is_file():
         return file
     if file.parent.is_dir():

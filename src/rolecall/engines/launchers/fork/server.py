@@ -242,7 +242,7 @@ class _Server:
             os.dup2(descriptor, standard)
             os.close(descriptor)
         for stream in (sys.stdout, sys.stderr):
-            stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+            stream.reconfigure(line_buffering=True, errors="backslashreplace")  # type: ignore[union-attr]
         faulthandler.enable(all_threads=False)
         forget_exit_handlers()
         _name_process(name)
