@@ -438,3 +438,15 @@ def test_roles_on_processes_print_characters_that_the_output_lacks(tmp_path):
     env = {**os.environ, "PYTHONIOENCODING": "latin-1"}
     done = subprocess.run(command, capture_output=True, text=True, env=env, cwd=tmp_path, check=False)
     assert done.returncode == 0 and r"class \u75c5" in done.stdout, done.stderr
+
+
+def test_resume_last_removes_the_partial_first_checkpoint_of_a_killed_attempt(run, tmp_path):
+    path = application(tmp_path)
+    run(path)
+    run(path, "--resume", "last", "--set", "rounds=4")
+    killed = next((tmp_path / "runs").glob("*/resumed-checkpoint.safetensors")).parent
+    for name in ("last-checkpoint.safetensors", "summary.json"):
+        (killed / name).unlink()
+    (partial := killed / ".last-checkpoint.safetensors.abcd1234").mkdir()
+    assert run(path, "--resume", "last").code == 0
+    assert not partial.exists()

@@ -21,6 +21,7 @@ from msgspec import structs
 from rolecall.cli.data import use_data_dir
 from rolecall.cli.options import discard, notify, report_errors, report_failure
 from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError
+from rolecall.core.files import remove_unfinished
 from rolecall.observe.events import Failure, Format, Summary
 from rolecall.observe.failures import ExitCode, failure_of
 from rolecall.observe.warning_relay import relayed_warnings
@@ -128,7 +129,7 @@ class _Session:
         """Validate and run the application; write and show its summary."""
         from rolecall.cli.resuming import still_applicable
         from rolecall.engines.recording import Recording, describe_run
-        from rolecall.engines.recovery.checkpoints import warn_of_replaced_seed
+        from rolecall.engines.recovery.checkpoints import CHECKPOINT_FILES, warn_of_replaced_seed
         from rolecall.engines.run import check_membership, prepare, require_engine
         from rolecall.observe.run_directory import RunDirectory, RunOptions
 
@@ -171,8 +172,10 @@ class _Session:
         if any(getattr(each.role_class, "has_personal_model", False) for each in deployed.samples()):
             info = structs.replace(info, has_personal_models=True)
         recording = self._recording = Recording(directory, info, notify)
-        if resumed is None and last is not None:
-            last.hand_over_account(directory.path)
+        if last is not None:
+            remove_unfinished(last.directory, CHECKPOINT_FILES)
+            if resumed is None:
+                last.hand_over_account(directory.path)
         recording.begin(app, settings.recorded or RunOptions(engine=settings.engine), resumed)
         del resumed  # the run reads it again, and it may be large
         directory.checkpoint_every, directory.has_checkpoints = settings.checkpoint_every, settings.has_checkpoints

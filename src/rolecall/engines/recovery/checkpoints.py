@@ -121,6 +121,8 @@ class Checkpoints:
         self._has_later_best = self._is_later("best")
         if resumed is not None and self._has_later_best:
             self._best, self._is_source_best = resumed.score, resumed.score is not None
+        elif source is not None and resumed is not None and resumed.score is not None and resumed.score == resumed.best:
+            self._is_source_best = _has_worse_best(source, resumed.score)
         keys = set() if resumed is None else list_keys(resumed.roles.values())
         self._site_keys = {"resumed": keys, "last": set(), "best": set()}
         if keys and source is not None:
@@ -218,13 +220,15 @@ class Checkpoints:
             if self._is_source_best and self._source is not None:
                 _keep(self._source, self.directory / _CHECKPOINT.format("best"))
                 self._is_source_best = False
+            is_model_saved = model is None or self._write_first_model(model)
             write_checkpoint(last, completed := self._completed(checkpoint, best))
             self._site_keys["last"] = list_keys(completed.roles.values())
             self._written, self.roles = last, self.roles.union(checkpoint.roles)
             self._written_as = _identify(last)
             (self.directory / _CHECKPOINT.format("failed")).unlink(missing_ok=True)
             if model is not None:
-                model.save(self.directory / _MODEL["last"])
+                if not is_model_saved:
+                    model.save(self.directory / _MODEL["last"])
                 self.model_round = checkpoint.round
             if is_best:
                 _keep(last, self.directory / _CHECKPOINT.format("best"))
@@ -239,6 +243,14 @@ class Checkpoints:
         except OSError as error:
             raise DataError(last, f"cannot be written: {error.strerror or error}") from error
         self._best, self.is_model_stale = best, False
+
+    def _write_first_model(self, model: Tensors) -> bool:
+        """Write a model if there is none yet, since a resume may need its frozen weights; return whether it was."""
+        if not (file := self.directory / _MODEL["last"]).exists():
+            with suppress(OSError, DataError):  # the checkpoint may be much smaller, and still fit
+                model.save(file)
+                return True
+        return False
 
     def write_final(self, model: Tensors) -> None:
         """Write the final model of a run whose last checkpoint was not saved; raises `OSError`."""
@@ -360,6 +372,14 @@ class Checkpoints:
                     (directory / name).unlink(missing_ok=True)
                 if not any(directory.iterdir()):  # else somebody keeps more there
                     directory.rmdir()
+
+
+def _has_worse_best(source: Path, score: float) -> bool:
+    """Return whether the best checkpoint beside one with that score is missing or worse, as a kill can leave it."""
+    file = source.with_name(_CHECKPOINT.format("best"))
+    with suppress(DataError, FileNotFoundError):
+        return not file.samefile(source) and ((best := read_checkpoint(file).score) is None or best < score)
+    return True
 
 
 def _identify(file: Path) -> tuple[int, int] | None:
