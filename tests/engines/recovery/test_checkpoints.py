@@ -19,6 +19,7 @@ from rolecall.architectures import fedavg
 from rolecall.core.errors import ApplicationFailed, ConfigError, DataError
 from rolecall.core.records import Metric, Record
 from rolecall.engines.handle import ControlHandle
+from rolecall.engines.recovery import checkpoint_file
 from rolecall.engines.recovery.checkpoints import Checkpoint
 from rolecall.learn import LogisticRegression
 from rolecall.wire import load_value
@@ -324,3 +325,26 @@ def test_asynchronous_roles_are_still_saved_when_those_in_lockstep_have_returned
         rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=50)
     assert saved(tmp_path).round == 16  # after three minutes
     assert load_value(tmp_path / "failed-checkpoint.safetensors", Checkpoint).round == 19
+
+
+def test_metrics_are_packed_once_and_follow_changes_of_the_list(monkeypatch):
+    earlier = [rc.types.Metric(float(at), "a/b", {"round": at}) for at in range(3)]
+    metrics = [rc.types.Metric(float(at), "a/b", {"round": at, "loss": at / 7}) for at in range(1, 20_001)]
+    packer, counts, pack = checkpoint_file.MetricPacker(earlier), [], checkpoint_file._pack_rows
+    monkeypatch.setattr(
+        checkpoint_file, "_pack_rows", lambda rows, *rest: counts.append(len(rows)) or pack(rows, *rest)
+    )
+
+    def count_packed(given):
+        counts.clear()
+        saved = checkpoint_file.Checkpoint(
+            application="a", seed=0, round=0, roles={}, packed_metrics=packer.pack(given)
+        )
+        assert saved.metrics() == earlier + [rc.types.Metric(each.time_s + 2, "a/b", each.values) for each in given]
+        return sum(counts)
+
+    assert count_packed([]) == 3
+    assert count_packed(metrics[:-10]) == 19_990
+    assert count_packed(metrics) < 2_000
+    assert count_packed(metrics[:-500] + metrics[-400:]) < 2_000  # as after a role has gone back to a snapshot
+    count_packed(metrics[1:3_000])

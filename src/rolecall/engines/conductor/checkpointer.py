@@ -28,8 +28,8 @@ from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import HeldModel, StateSummary, params_of, round_of
 from rolecall.engines.node.reports import FOREVER, Legend, SnapshotReference, TypedValue
 from rolecall.engines.node.saved_states import read_snapshot
-from rolecall.engines.recovery.checkpoint_file import Checkpoint, is_after, pack_metrics
-from rolecall.engines.recovery.checkpoints import Checkpoints, continue_time
+from rolecall.engines.recovery.checkpoint_file import Checkpoint, MetricPacker, is_after
+from rolecall.engines.recovery.checkpoints import Checkpoints
 from rolecall.engines.recovery.layers import note_layers, require_same_frozen
 from rolecall.engines.recovery.migration import RolePlaces
 from rolecall.engines.recovery.resuming import choose_best, find_stopping_rule, require_same_legends, score_rounds
@@ -91,6 +91,7 @@ class Checkpointer:
         """Set when `run` has written its latest checkpoint."""
         self._metrics: list[Metric] = []
         """All metrics since this run began or resumed."""
+        self._packer = MetricPacker(checkpoints.earlier_metrics)
         self._tests: list[Metric] = []
         """Those with a score since the last checkpoint."""
         self._last_tests: dict[str, Metric] = {}
@@ -605,6 +606,4 @@ class Checkpointer:
             self._noted_holder = taken.holder
 
     def _add_metrics(self, checkpoint: Checkpoint, metrics: list[Metric]) -> Checkpoint:
-        earlier = self._checkpoints.earlier_metrics
-        packed = pack_metrics([*earlier, *continue_time(metrics, earlier)])
-        return msgspec.structs.replace(checkpoint, packed_metrics=packed)
+        return msgspec.structs.replace(checkpoint, packed_metrics=self._packer.pack(metrics))

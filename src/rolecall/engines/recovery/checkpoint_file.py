@@ -12,7 +12,7 @@ It is a safetensors file. Formats 1 and 2 have one tensor for each array, and al
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -45,6 +45,7 @@ FORMAT: Final = 3
 
 _VALUE, _FORMAT = "rolecall.value", CHECKPOINT_FORMAT_KEY
 _DAMAGED_HINT: Final = "Copy it again, or resume from another checkpoint"
+_BLOCK: Final = 1024
 _Rows = list[tuple[float, str, dict[str, MetricValue]]]
 START_FROM_WEIGHTS: Final = "To start from the weights only, load model.safetensors into your model, and omit resume"
 
@@ -67,7 +68,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         best_model: the best tested round so far, which need not have a checkpoint.
         data: what the data of each role was made of.
         parameters: those of the application, see `describe_parameters`.
-        packed_metrics: all metrics so far, see `pack_metrics`.
+        packed_metrics: all metrics so far, see `MetricPacker`.
         frozen: the checksums of the model's entries that no state has; None in format 1.
         unsent: the frozen and personal layers of the saved model; None before version 0.4.
         legends: how the data of one role of each name numbered their features and classes.
@@ -105,10 +106,39 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         return [Metric(time_s, RoleId(role), values) for time_s, role, values in sorted(rows, key=lambda row: row[0])]
 
 
-def pack_metrics(metrics: Iterable[Metric]) -> Array:
-    """Return metrics as an array of bytes: the header of a safetensors file is limited in size, its arrays are not."""
-    rows = [(metric.time_s, metric.role, metric.values) for metric in metrics]
-    return np.frombuffer(msgspec.msgpack.encode(rows, enc_hook=str.__str__), np.uint8)
+class MetricPacker:
+    """Packs the metrics for one checkpoint after another, and reuses the blocks that have not changed.
+
+    Times continue from the last of the `earlier` metrics, which come first.
+    """
+
+    def __init__(self, earlier: Sequence[Metric] = ()) -> None:
+        self._earlier, self._earlier_s = earlier, earlier[-1].time_s if earlier else 0.0
+        self._first: bytes | None = None
+        self._blocks: dict[int, tuple[list[Metric], bytes]] = {}
+
+    def pack(self, metrics: list[Metric]) -> Array:
+        """Return a MessagePack array of rows, as bytes: the header of a safetensors file is limited in size."""
+        if self._first is None:
+            self._first = _pack_rows(self._earlier, 0.0)
+        parts = [_array_header(len(self._earlier) + len(metrics)), self._first]
+        for start in range(0, len(metrics), _BLOCK):
+            block = metrics[start : start + _BLOCK]
+            if start not in self._blocks or self._blocks[start][0] != block:
+                self._blocks[start] = block, _pack_rows(block, self._earlier_s)
+            parts.append(self._blocks[start][1])
+        return np.frombuffer(b"".join(parts), np.uint8)
+
+
+def _pack_rows(metrics: Sequence[Metric], earlier_s: float) -> bytes:
+    encode_row = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode
+    rows = b"".join(encode_row((earlier_s + metric.time_s, metric.role, metric.values)) for metric in metrics)
+    msgspec.msgpack.decode(_array_header(len(metrics)) + rows, type=_Rows)  # or a resume would find the fault
+    return rows
+
+
+def _array_header(count: int) -> bytes:
+    return b"\xdd" + count.to_bytes(4)
 
 
 def describe_parameters(parameters: Mapping[str, Any]) -> dict[str, str]:
@@ -125,7 +155,7 @@ def write_checkpoint(file: Path, checkpoint: Checkpoint) -> None:
         RolecallError: it cannot be encoded, or read back.
     """
     segments = encode(checkpoint, where=str(file))
-    decode(segments, Checkpoint, limits=ANY_SIZE, where=str(file)).metrics()  # `write_segments` checks only the bytes
+    decode(segments, Checkpoint, limits=ANY_SIZE, where=str(file))  # `write_segments` checks only the bytes
     write_segments(file, {_FORMAT: str(FORMAT), SEGMENTS: str(len(segments))}, segments)
 
 
@@ -179,7 +209,7 @@ def _upgrade(checkpoint: Checkpoint, directory: Path) -> Checkpoint:
         checkpoint,
         best_model=_best_beside(directory, checkpoint.round),
         parameters=_parameters_beside(directory),
-        packed_metrics=pack_metrics(metrics),
+        packed_metrics=MetricPacker().pack(metrics),
     )
 
 
