@@ -238,11 +238,11 @@ class _Server:
         for end in (self._woken, self._waker):
             os.close(end)
         self._connection.close()
+        for stream in (sys.stdout, sys.stderr):  # first: this may seek, which the new descriptors cannot
+            stream.reconfigure(line_buffering=True, errors="backslashreplace")  # type: ignore[union-attr]
         for descriptor, standard in zip(descriptors, (1, 2), strict=True):
             os.dup2(descriptor, standard)
             os.close(descriptor)
-        for stream in (sys.stdout, sys.stderr):
-            stream.reconfigure(line_buffering=True, errors="backslashreplace")  # type: ignore[union-attr]
         faulthandler.enable(all_threads=False)
         forget_exit_handlers()
         _name_process(name)
