@@ -18,6 +18,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import cache, partial
 from itertools import islice
+from operator import attrgetter
 from pathlib import Path, PurePath
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final, cast
@@ -32,8 +33,13 @@ _TORCH_SETTINGS: Final = {
     "torch:set_default_dtype": ("get_default_dtype", "torch.float32"),
     "torch:set_float32_matmul_precision": ("get_float32_matmul_precision", "highest"),
     "torch:use_deterministic_algorithms": ("are_deterministic_algorithms_enabled", "False"),
+    "torch:autograd.set_detect_anomaly": ("is_anomaly_enabled", "False"),
+    **{
+        f"torch:backends.{flag}": (f"backends.{flag}", str(flag.endswith(("enabled", "tf32"))))
+        for flag in ("mkldnn.enabled", "cudnn.enabled", "cudnn.allow_tf32", "cudnn.deterministic", "cudnn.benchmark")
+    },
 }
-"""The function that reads each, and its default."""
+"""The function or attribute that reads each, and its default."""
 _WRAPPERS: Final = (
     (partial, ("func", "args", "keywords")),
     (Channel, ("handler",)),
@@ -101,8 +107,10 @@ def _look_up(path: str) -> Any:
     module, _, attributes = path.partition(":")
     value: Any = find_module(module)
     if path in _TORCH_SETTINGS:
+        reader, default = _TORCH_SETTINGS[path]
         with suppress(RuntimeError):  # the precision has been set for single backends
-            return str(getattr(value, _TORCH_SETTINGS[path][0])())
+            return str(found() if callable(found := attrgetter(reader)(value)) else found)
+        return default
     for name in attributes.split("."):
         value = _MISSING if value is _MISSING else inspect.getattr_static(value, name, _MISSING)
     return value

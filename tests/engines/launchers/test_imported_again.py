@@ -120,3 +120,5 @@ def test_an_edited_module_and_a_setting_of_torch_get_a_warning(tmp_path, monkeyp
     importlib.reload(module)
     forget_warnings()
     assert not run()
+    monkeypatch.setattr(torch.backends.cudnn, "deterministic", True)
+    assert "than this process: torch.backends.cudnn.deterministic." in run()

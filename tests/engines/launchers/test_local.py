@@ -442,3 +442,6 @@ async def test_torch_has_its_threads_back_after_a_run() -> None:
     data = ArrayDataset(np.zeros((8, 3), np.float32), np.arange(8) % 2)
     await rc.run(fedavg.app(TorchModel(torch.nn.Linear(3, 2)), data, clients=2, rounds=1))
     assert torch.get_num_threads() == 2
+    torch.set_num_threads(1)
+    await rc.run(fedavg.app(TorchModel(torch.nn.Linear(3, 2)), data, clients=2, rounds=1))
+    assert torch.get_num_threads() == 1

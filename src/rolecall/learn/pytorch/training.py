@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
 from itertools import chain, groupby, islice
 from typing import Any, TypeAlias
 
@@ -73,8 +73,8 @@ def one_thread() -> None:
 
 def give_back_threads() -> None:
     """Let torch compute with as many threads as before, in this thread and in new ones."""
-    for before in _threads:
-        torch.set_num_threads(before)
+    with suppress(IndexError):  # it is used once, since the user may choose one thread before the next run
+        torch.set_num_threads(_threads.pop())
 
 
 def buffers(module: nn.Module, parts: Mapping[str, Part]) -> Tensors:
