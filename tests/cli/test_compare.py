@@ -108,6 +108,7 @@ def test_ctrl_c_keeps_what_is_done(tmp_path: Path) -> None:
     out, err = process.communicate()
     assert process.returncode == 5, err
     assert "the same command resumes from there" in err
+    assert f"only {len(results(tmp_path))} of the 50 runs" in err
     last = json.loads(out.splitlines()[-1])
     assert last["terminal"] and last["status"] == "stopped" and last["runs"] == len(results(tmp_path)) >= 1
 
@@ -263,3 +264,24 @@ def test_model_keeps_its_own_learning_rate(rolecall, own_parts):
         return rolecall(*command, "--format", "jsonl", *more).of("compared")[0]["loss"]
 
     assert measure() == measure("--lr", "0.003")
+
+
+@pytest.mark.integration
+def test_the_table_has_runs_whose_files_were_deleted_meanwhile(tmp_path):
+    command = [sys.executable, "-m", "rolecall", "compare", "fedavg", *TINY, "--seeds", "3", "--jobs", "1"]
+    command += ["--format", "jsonl", "--out", str(tmp_path)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        for event in map(json.loads, process.stdout):
+            if event["event"] == "done" and event["done"] == 1:
+                (tmp_path / results(tmp_path)[0]).unlink()
+    assert (process.returncode, event["runs"]) == (0, 3)
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+def test_a_command_whose_output_is_on_a_full_disk_says_so():
+    with open("/dev/full", "w") as full:
+        command = [sys.executable, "-m", "rolecall", "data", "list", "--format", "jsonl"]
+        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
+    assert done.returncode == 141
+    assert done.stderr.startswith("warning: the output cannot be written") and done.stderr.count("\n") == 1

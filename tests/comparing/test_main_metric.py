@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import json
+import os
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -244,3 +246,39 @@ def test_personal_models_are_ranked_by_held_out_data_everywhere(builder: Any, tm
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert summary["main_metric"] == history.main_metric == "client_loss"
     assert (summary["main_value"], summary["loss"]) == pytest.approx([*map(history.last, ("client_loss", "loss"))])
+
+
+@pytest.mark.parametrize("fault", ["full", "replaced"])
+def test_comparison_outlives_its_run_directories(tmp_path, charge_run_directories, caplog, fault):
+    finished = []
+
+    def charge(size):
+        if finished and fault == "full":
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    def on_run(run):
+        if not finished and fault == "replaced":
+            (tmp_path / "runs").rename(tmp_path / "moved")
+            (tmp_path / "runs").touch()
+        finished.append(run)
+
+    charge_run_directories(charge)
+    comparison = compare([fedavg.app, dpsgd.app], keep_models=True, run_dir=tmp_path / "runs", on_run=on_run)
+    assert comparison.records() == compare([fedavg.app, dpsgd.app]).records()
+    assert all(run.models for run in comparison.runs)
+    assert caplog.text.count("The comparison goes on") == 1
+
+
+def test_figure_that_does_not_fit_leaves_the_old_one(tmp_path, monkeypatch):
+    pytest.importorskip("matplotlib")
+    comparison, file = compare([fedavg.app]), tmp_path / "new/curves.pdf"
+    comparison.plot(file)
+    before = file.read_bytes()
+
+    def fail(descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(OSError, match=r"No space left on device: '.*new/curves.pdf'"):
+        comparison.plot(file, title="other")
+    assert file.read_bytes() == before and before.startswith(b"%PDF")

@@ -11,7 +11,7 @@ import typer
 
 from rolecall.architectures import CATALOGUE
 from rolecall.cli.data import use_data_dir
-from rolecall.cli.options import DataDir, Debug, FormatOption, command
+from rolecall.cli.options import DataDir, Debug, FormatOption, command, notify
 from rolecall.core.errors import ConfigError
 from rolecall.core.scores import MEASURES, MainMetric
 from rolecall.observe.events import Format
@@ -236,7 +236,7 @@ def compare(
         check_target(target, specs[0].main_metric or "max accuracy")  # named datasets have classes
         if not specs[0].amount.on_clients:
             warn_of_sampled_target(target, test_samples, dataset)
-        stopped = ComparisonRunner(specs, out, jobs, printer, report).run()
+        stopped = ComparisonRunner(specs, out, jobs, printer, report, notify).run()
         raise typer.Exit(int(ExitCode.STOPPED if stopped else ExitCode.OK))
 
 

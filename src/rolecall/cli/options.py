@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import sys
@@ -136,7 +137,8 @@ def command(format: Format, debug: bool) -> Iterator[Printer]:
         try:
             yield printer
             printer.finish()
-        except BrokenPipeError:  # the reader has gone, as `head` does
+        except BrokenPipeError as error:
+            report_lost_output(error)
             discard(out)
             raise typer.Exit(int(ExitCode.OUTPUT_CLOSED)) from None
 
@@ -172,6 +174,12 @@ def notify(text: str) -> None:
         sys.stderr.flush()
     except OSError:  # such as a full disk, which must not keep a run from saving its results elsewhere
         discard(sys.stderr)
+
+
+def report_lost_output(error: OSError) -> None:
+    """Say why the output cannot be written, unless its reader has gone, as `head` does."""
+    if error.errno not in (errno.EPIPE, None):
+        notify(f"warning: the output cannot be written ({error.strerror}), so the command stops. Send it elsewhere.")
 
 
 def discard(out: TextIO) -> None:

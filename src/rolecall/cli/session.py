@@ -19,7 +19,7 @@ import typer
 from msgspec import structs
 
 from rolecall.cli.data import use_data_dir
-from rolecall.cli.options import discard, notify, report_errors, report_failure
+from rolecall.cli.options import discard, notify, report_errors, report_failure, report_lost_output
 from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError
 from rolecall.core.files import remove_unfinished
 from rolecall.observe.events import Failure, Format, Summary
@@ -342,8 +342,8 @@ class _Session:
             self._close_output(error)
 
     def _close_output(self, error: OSError) -> None:
-        if not (self.output_closed or isinstance(error, BrokenPipeError)):
-            notify(f"warning: the output cannot be written ({error.strerror}), so the run stops. Send it elsewhere.")
+        if not self.output_closed:
+            report_lost_output(error)
         self.output_closed = True
 
     def _last_words(self, exit_code: int) -> None:

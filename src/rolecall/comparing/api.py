@@ -157,7 +157,7 @@ def compare(
         if point.accuracy is not None:  # only a test shows what the default metric is
             check_target(target, str(choose_metric([point], main_metric)))
 
-    runs = []
+    runs: list[ComparedRun] = []
     for seed in seeds:
         for variant, name in zip(variants, _unique_labels(variants), strict=True):
             varied = {key: _recorded(value) for key, value in variant.varied.items()}
@@ -175,8 +175,9 @@ def compare(
             amount = own_rounds if unit == "round" else budget
             app = with_fields(build_application(variant, work, seed), main_metric=main_metric)
             models: dict[str, Tensors] = {}
+            recording = None if run_dir is None else ComparedRecording(Path(run_dir), name, app, is_first=not runs)
             try:
-                with nullcontext() if run_dir is None else ComparedRecording(Path(run_dir), name, app) as recording:
+                with recording or nullcontext():
                     measured = measure_application(
                         app,
                         work,

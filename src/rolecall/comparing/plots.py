@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -12,6 +13,7 @@ import numpy as np
 
 from rolecall.comparing.runs import ComparedRun, align_seeds, mark_unprotected
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.files import write_whole
 from rolecall.core.imports import require_package
 from rolecall.observe.curve import use_whole_ticks
 from rolecall.observe.events import printable
@@ -200,8 +202,10 @@ def _finish(figure: Figure, path: str | Path | None, title: str | None, notes: S
         figure.suptitle(printable(title), x=0.01, ha="left", parse_math=False, wrap=True)
     figure.supxlabel("; ".join(notes), x=0.01, ha="left", size=8.5, color="0.3", wrap=True)
     if path is not None:
-        undated = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}.get(Path(path).suffix.lower())
+        file = Path(path) if Path(path).suffix else Path(f"{path}.{matplotlib.rcParams['savefig.format']}")
+        undated = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}.get(file.suffix.lower())
         # Text stays text, and TrueType is what publishers ask for. The same results give the same file.
         with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "rolecall", "pdf.fonttype": 42}):
-            figure.savefig(path, dpi=200, metadata=undated)
+            figure.savefig(content := io.BytesIO(), format=file.suffix[1:].lower(), dpi=200, metadata=undated)
+        write_whole(file, [content.getbuffer()])
     return figure

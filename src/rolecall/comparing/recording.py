@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 import math
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 from rolecall.app.spec import App, with_fields
 from rolecall.comparing.points import Point
+from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric, Record
 from rolecall.core.scores import RUN_MODEL
@@ -29,9 +30,12 @@ class ComparedRecording:
     """A context manager that records one run in `parent/NAME-seedN`.
 
     It writes no `app.yaml`: without the comparison's budget and tests, the application would not repeat the run.
+    The results are in memory, so a failed write is only a warning, unless the directory of the first run is refused.
     """
 
-    def __init__(self, parent: Path, name: str, app: App) -> None:
+    def __init__(self, parent: Path, name: str, app: App, *, is_first: bool) -> None:
+        self._is_first = is_first
+        self._recording: Recording | None = None
         self._app = with_fields(app, name=name)
         stem = re.sub(r"[^\w.=-]+", "-", name, flags=re.ASCII).strip("-.") or "run"
         if len(stem) > 100:  # the names of a sweep differ at their end
@@ -41,7 +45,11 @@ class ComparedRecording:
         self.timeline: TraceBuffer | None = None
 
     def __enter__(self) -> ComparedRecording:
-        directory = RunDirectory.claim(self._path)
+        with nullcontext() if self._is_first else self._writing():
+            self._open(RunDirectory.claim(self._path))
+        return self
+
+    def _open(self, directory: RunDirectory) -> None:
         info = describe_run(self._app, self._app.name, "sim", directory.path)
         self._recording = Recording(directory, info, logger.warning)
         if default_trace_directory(directory.path) is not None:
@@ -49,17 +57,33 @@ class ComparedRecording:
             recorder.start()
             self._trace.callback(recorder.close)
             self.timeline = recorder.buffer
-        return self
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except (ConfigError, DataError) as error:
+            logger.warning("compare: %s The comparison goes on without this run's directory.", error)
+            self._close()
+
+    def _close(self) -> None:
+        if self._recording is not None:
+            self._recording.directory.close()
+            self._recording = None
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._trace.close()
-        with closing(self._recording.directory):
-            if isinstance(error, Exception | KeyboardInterrupt):
+        try:
+            if self._recording is not None and isinstance(error, Exception | KeyboardInterrupt):
                 self._recording.fail(failure_of(error))
+        finally:
+            self._close()
 
     def record(self, record: Record) -> None:
         """Write one record of the application."""
-        self._recording.record(record)
+        if self._recording is not None:
+            with self._writing():
+                self._recording.record(record)
 
     def finish(self, points: Sequence[Point], models: Mapping[str, Tensors], wall_s: float) -> None:
         """Write the points as metrics of the first role that has a model, that model, and the summary."""
@@ -73,8 +97,10 @@ class ComparedRecording:
             clock = {"round": point.round or 0} if has_rounds else {}
             counts = {**clock, "samples": point.samples}
             self.record(Metric(point.time_s, RoleId(role), {**values, **counts, RUN_MODEL: True}))
-        self._recording.directory.save_model(final)
         history = History(
             app=self._app, status="ok", metrics=[], returned={}, states={}, final=None, digest="", wall_s=wall_s
         )
-        self._recording.finish(history, is_submitted=False)
+        if self._recording is not None:
+            with self._writing():
+                self._recording.directory.save_model(final)
+                self._recording.finish(history, is_submitted=False)

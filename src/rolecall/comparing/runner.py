@@ -10,7 +10,7 @@ import asyncio
 import subprocess
 import sys
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -29,8 +29,9 @@ from rolecall.comparing.meter import UNIT_NAMES, Point
 from rolecall.comparing.plots import Spread
 from rolecall.comparing.points import choose_metric
 from rolecall.comparing.results import Comparison
-from rolecall.core.errors import ApplicationFailed, ConfigError, MissingDependency, RolecallError
-from rolecall.observe.events import Failure, Printer, printable
+from rolecall.comparing.runs import ComparedRun
+from rolecall.core.errors import ApplicationFailed, ConfigError, DataError, MissingDependency, RolecallError
+from rolecall.observe.events import Failure, Printer
 from rolecall.observe.failures import failure_of
 from rolecall.observe.warning_relay import relayed_warnings
 from rolecall.runtime.hosting.event_loop import handled, list_stop_signals
@@ -66,14 +67,20 @@ class ComparisonRunner:
     """Carries out the runs of a comparison that have no stored result, `jobs` at a time, and prints all results."""
 
     def __init__(
-        self, specs: Sequence[RunSpec], directory: Path, jobs: int, printer: Printer, report: ReportSettings
+        self,
+        specs: Sequence[RunSpec],
+        directory: Path,
+        jobs: int,
+        printer: Printer,
+        report: ReportSettings,
+        notify: Callable[[str], None],
     ) -> None:
         self._specs, self._jobs, self._printer = specs, jobs, printer
-        self._report = report
+        self._report, self._notify = report, notify
         self._store = Store(directory)
-        self._errors: dict[RunSpec, str] = {}
+        self._runs: dict[RunSpec, ComparedRun] = {}
+        """Those that have finished or failed; their files may be deleted while others run."""
         self._warned: set[tuple[str, str]] = set()
-        self._done = 0
         self._interrupted = False
 
     def run(self) -> bool:
@@ -83,10 +90,10 @@ class ComparisonRunner:
             RunFailed: a run has failed; the results of finished runs are stored.
             BrokenPipeError: nobody reads the output any more.
         """
-        missing = deque(spec for spec in self._specs if self._store.find(spec) is None)
-        total, self._done = len(self._specs), len(self._specs) - len(missing)
-        stored = f", {self._done} of them already finished" if self._done else ""
-        facts = {"runs": total, "done": self._done, "out": str(self._store.directory)}
+        missing = deque(spec for spec in self._specs if not self._read_result(spec))
+        total, done = len(self._specs), len(self._runs)
+        stored = f", {done} of them already finished" if done else ""
+        facts = {"runs": total, "done": done, "out": str(self._store.directory)}
         self._printer.event("started", facts, f"{total} runs of {_budget(self._specs[0])} each{stored}")
         for name in (
             *_SUMMARY_FILES,
@@ -101,6 +108,11 @@ class ComparisonRunner:
             raise _first(group) from group
         self._print_results()
         return self._interrupted
+
+    def _read_result(self, spec: RunSpec) -> bool:
+        if (result := self._store.find(spec)) is not None:
+            self._runs[spec] = result.as_run()
+        return result is not None
 
     async def _run(self, missing: deque[RunSpec]) -> None:
         loop = asyncio.get_running_loop()
@@ -119,7 +131,7 @@ class ComparisonRunner:
         if not self._interrupted:
             self._interrupted = True
             scope.cancel()  # first, since writing fails on a closed terminal
-            _warn("Stopping. Finished runs are kept, and the same command resumes from there.")
+            self._notify("Stopping. Finished runs are kept, and the same command resumes from there.")
 
     async def _run_worker(self, missing: deque[RunSpec]) -> None:
         """Let one process carry out run after run: starting it takes longer than a small run."""
@@ -147,17 +159,20 @@ class ComparisonRunner:
                 self._on_point(spec, convert(facts, Point))
             elif (spec.label, facts) not in self._warned:
                 self._warned.add((spec.label, facts))
-                _warn(f"warning: {spec.label}, seed {spec.seed}: {facts}")
+                self._notify(f"warning: {spec.label}, seed {spec.seed}: {facts}")
             kind, facts = await worker.receive()
         if kind != "done":
             failure = convert(facts, Failure)
             if kind != "failed" or not self._report.keep_going:
                 raise RunFailed(spec, failure)
-            self._errors[spec] = failure.error
-            _warn(f"warning: {spec.label}, seed {spec.seed}: {failure.error}")
-        self._done += 1
-        facts = {"name": spec.label, "seed": spec.seed, "done": self._done, "runs": len(self._specs)}
-        text = f"{spec.label}, seed {spec.seed}: {kind}; {self._done} of {len(self._specs)} runs"
+            self._runs[spec] = run_of(spec, error=failure.error)
+            self._notify(f"warning: {spec.label}, seed {spec.seed}: {failure.error}")
+        elif not self._read_result(spec):
+            raise DataError(
+                self._store.directory, "a result was deleted as soon as it was saved", "Run the command again"
+            )
+        facts = {"name": spec.label, "seed": spec.seed, "done": len(self._runs), "runs": len(self._specs)}
+        text = f"{spec.label}, seed {spec.seed}: {kind}; {len(self._runs)} of {len(self._specs)} runs"
         self._printer.event(kind, facts, text)
 
     def _on_point(self, spec: RunSpec, point: Point) -> None:
@@ -169,20 +184,19 @@ class ComparisonRunner:
         self._printer.event("point", facts, text + score)
 
     def _save_results(self) -> Comparison:
-        runs = []
         for spec in self._specs:
-            if spec in self._errors:
-                runs.append(run_of(spec, error=self._errors[spec]))
-            elif (result := self._store.find(spec)) is not None:
-                runs.append(result.as_run())
-        comparison = Comparison(runs, self._report.target)
+            if spec not in self._runs:  # its worker may have saved it just before it was ended
+                self._read_result(spec)
+        comparison = Comparison([self._runs[spec] for spec in self._specs if spec in self._runs], self._report.target)
         for name in _SUMMARY_FILES:
             comparison.save(self._store.directory / name)
         return comparison
 
     def _print_results(self) -> None:
         comparison = self._save_results()
-        runs = comparison.runs
+        if 0 < len(runs := comparison.runs) < len(self._specs):
+            cover = f"the table, the files and the figures cover only {len(runs)} of the {len(self._specs)} runs"
+            self._notify(f"warning: {cover}, so their means may be over different seeds.")
         shown = comparison if self._report.best is None else comparison.best(self._report.best)
         for row in shown.summary():
             facts = {**row, "spread": row["spread"] or 0.0, "virtual_s": row["time_s"]}
@@ -206,7 +220,7 @@ class ComparisonRunner:
             for path in report.summary_plots:
                 comparison.plot_summary(path, title=title)
         except MissingDependency as error:
-            _warn(str(error))
+            self._notify(str(error))
             return []
         except OSError as error:
             hint = "The results are saved; run the command again with another file"
@@ -254,7 +268,10 @@ class _Worker:
                 return json.decode(line, type=tuple[str, Any])
         code = await self._process.wait()
         await self._errors_read.wait()
-        error = f"its process ended with code {code}. {self._errors.strip()}".strip()
+        cause = (
+            " It was killed, perhaps for lack of memory; lower --jobs, and repeat the command." if code == -9 else ""
+        )
+        error = f"its process ended with code {code}.{cause} {self._errors.strip()}".strip()
         return "error", structs.asdict(Failure(status="failed", error=error, error_type="ProcessEnded", exit_code=1))
 
 
@@ -262,11 +279,6 @@ def _first(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
-
-
-def _warn(text: str) -> None:
-    sys.stderr.write(f"{printable(text)}\n")
-    sys.stderr.flush()
 
 
 # -------------------------------------------------------------------------------------------------------------- worker

@@ -67,6 +67,9 @@ def into_place(path: Path) -> Iterator[Path]:
             if unfinished.exists():
                 os.replace(unfinished, path)
     except OSError as error:
+        if error.errno is not None and error.filename is None:  # as after a failed write
+            error.filename = str(path)
+            raise
         if error.errno is None or prefix not in str(error.filename):
             raise
         raise OSError(error.errno, error.strerror, str(path)) from None

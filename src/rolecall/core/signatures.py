@@ -57,7 +57,7 @@ class Signature:
         self.parameters: tuple[Parameter, ...] = tuple(self._parameters(function, inherited | hints))
         if "return" not in hints and overridden is not None and _holds_structs(result := overridden.result):
             hints = hints | {"return": result if inspect.isasyncgenfunction(function) else typing.Optional[result]}  # noqa: UP045
-        self.result = hints.get("return", Any)
+        self.result: Any = hints.get("return", Any)
         self._bindable = signature_of(function)
         self._text = _shown(self.parameters, self.result)
         self._hints = hints

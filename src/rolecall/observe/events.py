@@ -83,6 +83,18 @@ def _plain(key: str, value: Any) -> Any:
     return value
 
 
+class OutputFailed(BrokenPipeError):
+    """Raised when the output of a command cannot be written, which ends it as the loss of its reader does."""
+
+
+def _write_output(out: TextIO, text: str) -> None:
+    try:
+        out.write(text)
+        out.flush()
+    except OSError as error:
+        raise OutputFailed(error.errno, error.strerror) from error
+
+
 class EventStream:
     """Writes the events of a run to a text stream as they happen; safe to use from several threads."""
 
@@ -116,8 +128,7 @@ class EventStream:
             if self._ended:
                 return  # another thread has written the terminal event
             self._ended = last
-            self._out.write(line)
-            self._out.flush()
+            _write_output(self._out, line)
 
 
 # ------------------------------------------------------------------------------------------------------------- printer
@@ -160,8 +171,7 @@ class Printer:
         self._write(text)
 
     def _write(self, text: str) -> None:
-        self._out.write(printable(text))
-        self._out.flush()
+        _write_output(self._out, printable(text))
 
 
 def _cell(value: object) -> str:
