@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -187,3 +189,27 @@ def test_a_run_says_if_its_saved_model_is_not_the_one_that_was_scored(rolecall, 
     done = rolecall("demo", name, "--nodes", "3", "--set", "rounds=2", "--engine", "sim")
     assert done.code == 0, done.err
     assert (text in done.out) if text else ("model.safetensors has" not in done.out)
+
+
+@pytest.mark.integration
+def test_a_copied_project_imports_its_own_modules_unless_it_says_otherwise(tmp_path):
+    def run(project, *arguments):
+        command = [sys.executable, "-P", "-m", "rolecall", "run", *arguments]
+        done = subprocess.run(command, cwd=tmp_path / project, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout + done.stderr
+
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/app.yaml").write_text(APP.replace('import_from: ["HERE"]', ""))
+    roles = (Path(__file__).parent / "tiny_roles.py").read_text()
+    (tmp_path / "a/tiny_roles.py").write_text(f"{roles}\nprint('imported', __file__)\n")
+    run("a", "app.yaml")
+    for copy in "bcd":
+        shutil.copytree(tmp_path / "a", tmp_path / copy)
+    assert f"imported {tmp_path}/b/tiny_roles.py" in run("b", "--resume", "runs")
+    assert "that run has finished" in run("c", "app.yaml", "--resume", "last")
+    (tmp_path / "a/app.yaml").write_text("# edited")
+    said = run("c", "--resume", "runs")
+    assert f"imported {tmp_path}/a/tiny_roles.py" in said and f"modules are imported from {tmp_path}/a" in said
+    shutil.rmtree(tmp_path / "a")
+    assert f"imported {tmp_path}/d/tiny_roles.py" in run("d", "--resume", "runs")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import sys
@@ -12,6 +13,7 @@ import pytest
 
 from rolecall.cli.last_run import find_last_run
 from rolecall.control import registry
+from rolecall.engines.recovery.checkpoints import find_checkpoint
 
 STUDY = """
 from tests.engines.launchers.member_roles import Mean, fedavg, read
@@ -137,3 +139,35 @@ def test_only_the_earlier_run_is_named_when_it_has_no_checkpoint(run, rolecall, 
     said = "\n".join(line for line in [*done.err.splitlines(), *caplog.messages] if "resume last" in line)
     assert "no checkpoint yet" in said
     assert re.findall(r"runs/[\w-]+", said) == [killed["run_dir"]]
+
+
+def test_a_link_to_a_missing_checkpoint_does_not_start_the_run_anew(run, rolecall):
+    (file := Path(run()["run_dir"], LAST)).unlink()
+    file.symlink_to("not-fetched")
+    done = rolecall("run", "study.py", "--resume", "last", "--set", "rounds=3")
+    assert done.code == 2 and f"there is no checkpoint {file}" in done.err
+
+
+def test_of_runs_with_equal_file_times_the_last_by_name_is_resumed(tmp_path):
+    for name in "cahfbedg":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / LAST).touch()
+        os.utime(tmp_path / name / LAST, (1, 1))
+    assert find_checkpoint(tmp_path) == tmp_path / "h" / LAST
+
+
+def test_an_account_whose_ledger_was_not_copied_gets_a_warning(rolecall, surrounding):
+    pytest.importorskip("torch")
+    builder = 'fedavg.app(learn.LogisticRegression, "digits", clients=2, rounds=1, privacy="central(1.0)")'
+    Path("private.py").write_text(
+        f"from rolecall import learn\nfrom rolecall.architectures import fedavg\napp = {builder}"
+    )
+
+    def resume(*removed):
+        for file in (file for pattern in removed for file in Path().glob(f"runs/*/{pattern}")):
+            file.unlink()
+        done = rolecall("run", "private.py", "--resume", "last")
+        assert done.code == 0, done.err
+        return "lost_rounds=" in done.out + done.err
+
+    assert [resume(), resume("*.safetensors"), resume("*.safetensors", "privacy-ledger-*")] == [False, False, True]

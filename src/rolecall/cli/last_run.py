@@ -125,7 +125,7 @@ def _find_requeued_run(runs_dir: Path) -> LastRun | None:
 
 
 def _with_checkpoint(directory: Path, options: RunOptions, runs_dir: Path) -> LastRun:
-    if (directory / LAST_CHECKPOINT).exists():
+    if os.path.lexists(directory / LAST_CHECKPOINT):  # a broken link is an error, and no reason to start anew
         return LastRun(directory, options, directory / LAST_CHECKPOINT)
     if not (copy := directory / RESUMED).exists():
         return LastRun(directory, options, None)

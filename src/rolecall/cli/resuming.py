@@ -78,12 +78,23 @@ def has_live_objects(saved: Path) -> bool:
 
 
 def load_with_project(path: Path) -> App:
-    """Load an application; that of a run directory also finds the modules beside the Python file that it came from."""
+    """Load an application; that of a run directory finds the modules of its project, also if both were moved."""
     app = load(path)
     earlier = read_project_options(Path(app.source.directory)) if app.is_expanded and app.source.directory else None
-    if app.import_from or earlier is None or earlier.application is None:
+    if earlier is None or earlier.application is None:
         return app
-    original = Path(earlier.application)
+    saved = read_options(Path(str(app.source.directory))) or earlier
+    if has_moved := saved.application != earlier.application:
+        moved = {old: locate_application(old, saved.runs_dir, Path(earlier.runs_dir)) for old in app.import_from}
+        app = with_fields(app, import_from=[str(new) if new.is_dir() else old for old, new in moved.items()])
+    app = app if app.import_from else _add_project(app, Path(earlier.application))
+    if not has_moved and saved.runs_dir != earlier.runs_dir and app.import_from:
+        cause = f"since the project beside this run differs from {earlier.application}"
+        notify(f"warning: modules are imported from {', '.join(app.import_from)}, {cause}")
+    return app
+
+
+def _add_project(app: App, original: Path) -> App:
     file = original / "app.py" if os.path.isdir(original) else original
     if not os.path.isfile(file):
         return app

@@ -516,7 +516,7 @@ def find_checkpoint(resume: str | Path, directory: str | Path | None = None) -> 
         if file.is_dir():
             last = _CHECKPOINT.format("last")
             runs = [] if (file / last).exists() else file.glob(f"*/{last}")
-            file = max(runs, key=lambda found: found.stat().st_mtime_ns, default=file / last)
+            file = max(runs, key=lambda found: (found.stat().st_mtime_ns, found), default=file / last)
             if not file.exists() and any(file.parent.glob("*/metrics.jsonl")):
                 hint = "Start again without resume. The engine sim saves them only with --checkpoint-every"
                 raise ConfigError(f"resume {resume}", "none of the runs in it has a checkpoint", hint=hint)

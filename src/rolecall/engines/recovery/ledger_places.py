@@ -49,9 +49,10 @@ def open_ledger(
         return Ledger()
     directory = directory.resolve()
     beside = directory if source is None else source.parent.resolve()
-    old = None
+    old = named = None
     if resumed is None or source is None:
-        copy = (_read_account(directory) if is_resuming else None) or LedgerCopy(secrets.token_hex(8), str(directory))
+        named = _read_account(directory) if is_resuming else None
+        copy = named or LedgerCopy(secrets.token_hex(8), str(directory))
     elif (newest := resumed if resumed.ledger is not None else find_newest(resumed, source, roles)).ledger is not None:
         copy = LedgerCopy.unpack(newest.ledger, source)
     else:
@@ -66,8 +67,10 @@ def open_ledger(
     for place in (beside, origin, *(Path(file).parent for file in nearby)) if is_resuming else ():
         require_fetched(place)
     written = set[str]().union(*map(ledger.read, [origin, beside.parent, *(Path(f).parent for f in nearby), beside]))
-    if any(id not in written and release.mechanism != "unknown" for id, release in copy.releases.items()):
-        problem = f"{beside / name} is missing or incomplete, so epsilon may lack rounds after the checkpoint"
+    is_gone = named is not None and not nearby and not (origin / name).exists()
+    if is_gone or any(id not in written and release.mechanism != "unknown" for id, release in copy.releases.items()):
+        after = "of earlier runs" if is_gone else "after the checkpoint"
+        problem = f"{beside / name} is missing or incomplete, so epsilon may lack rounds {after}"
         logger.warning("resume: %s; add them with `lost_rounds=` of the privacy", problem)
     if old is not None:
         ledger.merge(convert_accounts(old, beside, roles, deployed.app.recovery.snapshot_every))
