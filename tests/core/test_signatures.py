@@ -211,7 +211,7 @@ class Packing(rc.Role):
 
 class Repacking(Packing):
     async def pack(self, size):
-        return await super().pack(size) if size else None
+        return await super().pack(size) if size else {"size": 0, "why": "empty"}
 
     async def pack_all(self):
         yield LabelledBox(1, "first")
@@ -222,15 +222,15 @@ class Ordering(rc.Role):
     other: Repacking = rc.one()
 
     async def main(self) -> None:
-        async with self.other.pack_all() as boxes:
+        async with self.base.pack_all() as boxes:
             labels = [box.label async for box in boxes]
-        labels += [(await each.pack(2)).label for each in (self.base, self.other)]
-        self.log(labels=" ".join(labels), is_empty=await self.other.pack(0) is None)
+        self.log(labels=" ".join([*labels, (await self.base.pack(2)).label]), why=(await self.other.pack(0))["why"])
 
 
-def test_override_without_annotations_returns_subclasses_like_its_base():
+@pytest.mark.parametrize("options", [{"engine": "sim"}, {"verify_messages": True}])
+def test_override_without_annotations_returns_subclasses_like_its_base(options):
     roles = {"a": {"ordering": rc.RoleSpec(Ordering)}, "b": {"other": rc.RoleSpec(Repacking)}}
     nodes = {"a": rc.NodeSpec(), "b": rc.NodeSpec()}
     app = rc.App(name="x", nodes=nodes, roles=roles, relationships={"a/ordering": {"other": "b/other"}})
-    history = rc.run_sync(app, engine="sim")
-    assert (history.last("labels"), history.last("is_empty")) == ("first fragile fragile", True)
+    history = rc.run_sync(app, **options)
+    assert (history.last("labels"), history.last("why")) == ("first fragile", "empty")

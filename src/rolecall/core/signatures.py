@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import types
 import typing
 from collections.abc import Callable
@@ -32,8 +31,8 @@ class Signature:
     """What a handler takes and returns, without `self`.
 
     A parameter without an annotation is decoded as that of the same name in the channel that is `overridden`, if that
-    holds structs, which would otherwise arrive from other nodes as dicts. The same goes for the result, and for a type
-    variable.
+    holds structs, which would otherwise arrive from other nodes as dicts. The same goes for a type variable.
+    Its `promised` result is that of the overridden channel, if its own says nothing: callers may know only the base.
     """
 
     def __init__(
@@ -55,9 +54,10 @@ class Signature:
         below = () if overridden is None else overridden.parameters
         inherited = {each.name: typing.Optional[each.hint] for each in below if _holds_structs(each.hint)}  # noqa: UP045
         self.parameters: tuple[Parameter, ...] = tuple(self._parameters(function, inherited | hints))
-        if "return" not in hints and overridden is not None and _holds_structs(result := overridden.result):
-            hints = hints | {"return": result if inspect.isasyncgenfunction(function) else typing.Optional[result]}  # noqa: UP045
         self.result: Any = hints.get("return", Any)
+        self.promised: Any = self.result
+        if overridden is not None and self.result in (Any, object) and _holds_structs(overridden.promised):
+            self.promised = overridden.promised
         self._bindable = signature_of(function)
         self._text = _shown(self.parameters, self.result)
         self._hints = hints
@@ -88,6 +88,11 @@ class Signature:
         """The type of the items, for a stream."""
         return (typing.get_args(self.result) or (Any,))[0]
 
+    @property
+    def promised_item(self) -> Any:
+        """The type of the items that callers of an overridden stream expect."""
+        return (typing.get_args(self.promised) or (Any,))[0]
+
     def _complain(self, parameter: Parameter, value: Any) -> None:
         found = f"argument {parameter.name!r} is {type_name(type(value))}, not {type_name(parameter.hint)}"
         raise WrongArgument(self.channel, found, self._text)
@@ -117,7 +122,7 @@ class _Anything(Signature):
     """The signature of what the runtime itself sends."""
 
     def __init__(self) -> None:
-        self.parameters, self.result = (), None
+        self.parameters, self.result, self.promised = (), None, None
 
     def check(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Accept anything."""

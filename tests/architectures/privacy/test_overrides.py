@@ -245,3 +245,33 @@ def test_a_trainers_own_element_is_not_taken_for_the_servers_rule():
     fedavg.app(rc.learn.LogisticRegression, "digits", trainer=trainer, secure="secagg")
     with pytest.raises(ConfigError, match="Median needs each client's update"):
         fedavg.app(rc.learn.LogisticRegression, "digits", trainer=trainer, secure="secagg", rule="median")
+
+
+class Unannotated(fedavg.Trainer):
+    async def train(self, params, round):
+        return await super().train(params, round)
+
+
+class MaybeUpdating(fedavg.Trainer):
+    async def train(self, params: rc.Tensors, round: int) -> Update | None:
+        return await super().train(params, round)
+
+
+class Opaque(fedavg.Trainer):
+    async def train(self, params: rc.Tensors, round: int) -> object:
+        return await super().train(params, round)
+
+
+@pytest.mark.parametrize("trainer", [Unannotated, MaybeUpdating, Opaque])
+@pytest.mark.parametrize("protection", ["central", "local"])
+def test_the_annotations_of_a_trainer_change_neither_its_result_nor_what_is_refused(protection, trainer):
+    class AskingTwice(fedavg.Coordinator):
+        async def round(self, round, params):
+            await self.trainers.call(trainer.train, params, round)
+            return await super().round(round, params)
+
+    plain = rc.run_sync(build(protection), engine="sim")
+    own = rc.run_sync(build(protection, trainer=trainer), engine="sim")
+    assert (own.digest, own.last("epsilon")) == (plain.digest, plain.last("epsilon"))
+    with pytest.raises(ApplicationFailed, match="cannot protect"):
+        rc.run_sync(build(protection, trainer=trainer, coordinator=AskingTwice))

@@ -27,7 +27,7 @@ from rolecall.core.errors import (
     is_parked,
 )
 from rolecall.core.ids import RoleId
-from rolecall.core.signatures import Signature
+from rolecall.core.signatures import Signature, accepted_classes
 from rolecall.runtime.messaging.failures import failure_of, is_foreign_cancellation, portable
 from rolecall.runtime.messaging.gradients import warn_of_gradients
 from rolecall.runtime.messaging.invocation import (
@@ -419,7 +419,8 @@ class MailboxWorker:
     def _finish_checked(self, invocation: Invocation, result: Any) -> None:
         mailbox, checker = self.mailbox, self.mailbox.node.checker
         assert checker is not None
-        hint = mailbox.signature.result if invocation.items is None else Any
+        signature = mailbox.signature
+        hint = _choose_hint(result, signature.promised, signature.result) if invocation.items is None else Any
         try:
             result = checker.returned(invocation.frozen, result, hint, mailbox.label, mailbox.role)
         except RolecallError as error:
@@ -433,7 +434,8 @@ class MailboxWorker:
             async for item in written:
                 warn_of_gradients(item, "An item", mailbox.name)
                 if checker is not None:
-                    item = checker.handed_over(item, mailbox.signature.item, mailbox.label, "item", mailbox.role)
+                    hint = _choose_hint(item, mailbox.signature.promised_item, mailbox.signature.item)
+                    item = checker.handed_over(item, hint, mailbox.label, "item", mailbox.role)
                 if mailbox.node.tracer is not None:
                     mailbox.node.tracer.count_returned(mailbox.role, invocation.caller, item)
                 await items.write(item)
@@ -463,3 +465,8 @@ class MailboxWorker:
             invocation.mark_lost(WHY_PARKED)
         else:
             self.mailbox.requeue(invocation)
+
+
+def _choose_hint(value: Any, promised: Any, own: Any) -> Any:
+    """Return the type to check a result as; an override that declares none may return another than its base."""
+    return promised if isinstance(value, accepted_classes(promised)) else own

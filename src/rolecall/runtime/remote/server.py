@@ -347,7 +347,7 @@ class PeerRequestServer:
         request = self._requests.pop(number, None)
         between = (mailbox.role, request.caller) if isinstance(request, Invocation) else None
         try:
-            segments = encode(result, mailbox.signature.result, where=mailbox.label + ": result")
+            segments = encode(result, mailbox.signature.promised, where=mailbox.label + ": result")
             self._send(f.ReplyFrame(number), segments, compress=mailbox.options.compress, between=between)
         except BaseException as problem:  # it cannot travel, or is too large
             pass_interrupt(problem)
@@ -382,7 +382,7 @@ class PeerRequestServer:
         self._send(f.CancelledFrame(number))
 
     def _item(self, number: int, mailbox: CallTarget, caller: RoleId, item: Any) -> None:
-        segments = encode(item, mailbox.signature.item, where=f"{mailbox.label}: item")
+        segments = encode(item, mailbox.signature.promised_item, where=f"{mailbox.label}: item")
         self._send(f.ItemFrame(number), segments, compress=mailbox.options.compress, between=(mailbox.role, caller))
 
     def _encode_report(self, mailbox: CallTarget, report: Any) -> Sequence[Segment] | None:
