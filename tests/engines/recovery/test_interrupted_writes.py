@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 
 import pytest
@@ -60,3 +61,38 @@ def test_a_best_checkpoint_that_a_kill_has_prevented_is_saved_at_the_resume(tmp_
     assert read_checkpoint(directory / "best-checkpoint.safetensors").round == 3
     for name in ("model.safetensors", "best-model.safetensors"):
         assert rc.Tensors.load(directory / name) == rc.Tensors.load(tmp_path / "whole" / name)
+
+
+def test_a_first_model_does_not_keep_the_room_of_a_checkpoint_that_has_failed(tmp_path, monkeypatch):
+    found = []
+
+    def fail(file, checkpoint):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def save(self, file):
+        found.append(file.exists())
+        return write(self, file)
+
+    write = rc.Tensors.save
+    monkeypatch.setattr(checkpoints, "write_checkpoint", fail)
+    monkeypatch.setattr(rc.Tensors, "save", save)
+    history = run(build(0), tmp_path)
+    assert not any(found)  # replacing a file takes room for two
+    assert rc.Tensors.load(tmp_path / "model.safetensors") == history.final
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "best-model.safetensors"])
+def test_the_best_checkpoint_is_kept_if_its_model_could_not_be_written(tmp_path, monkeypatch, name):
+    def save(self, file):
+        if file.name == name and file.exists() and read_checkpoint(tmp_path / "last-checkpoint.safetensors").round == 2:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return write(self, file)
+
+    write = rc.Tensors.save
+    monkeypatch.setattr(rc.Tensors, "save", save)
+    scores = iter([0.1, 0.9, 0.5])
+    model = rc.learn.TorchModel(
+        torch.nn.Linear(64, 10), evaluate=lambda *_: {"accuracy": next(scores)}, train=lambda *_: 0.0
+    )
+    run(fedavg.app(model, "digits", clients=2, rounds=3, test_every=1), tmp_path)
+    assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == 2

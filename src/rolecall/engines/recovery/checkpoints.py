@@ -23,8 +23,8 @@ import os
 import re
 import shutil
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
@@ -220,19 +220,19 @@ class Checkpoints:
             if self._is_source_best and self._source is not None:
                 _keep(self._source, self.directory / _CHECKPOINT.format("best"))
                 self._is_source_best = False
-            is_model_saved = model is None or self._write_first_model(model)
-            write_checkpoint(last, completed := self._completed(checkpoint, best))
+            with self._first_model(model) as is_model_saved:
+                write_checkpoint(last, completed := self._completed(checkpoint, best))
             self._site_keys["last"] = list_keys(completed.roles.values())
             self._written, self.roles = last, self.roles.union(checkpoint.roles)
             self._written_as = _identify(last)
             (self.directory / _CHECKPOINT.format("failed")).unlink(missing_ok=True)
+            if is_best:  # before the models, whose writing may fail
+                _keep(last, self.directory / _CHECKPOINT.format("best"))
+                self._best, self._site_keys["best"] = best, self._site_keys["last"]
             if model is not None:
                 if not is_model_saved:
                     model.save(self.directory / _MODEL["last"])
                 self.model_round = checkpoint.round
-            if is_best:
-                _keep(last, self.directory / _CHECKPOINT.format("best"))
-                self._site_keys["best"] = self._site_keys["last"]
             if best_model is not None:
                 self.write_best(checkpoint.best_model, best_model)
             elif is_best and (checkpoint.best_model is None or checkpoint.best_model.model is None):
@@ -242,15 +242,22 @@ class Checkpoints:
                 self._forget(aside)
         except OSError as error:
             raise DataError(last, f"cannot be written: {error.strerror or error}") from error
-        self._best, self.is_model_stale = best, False
+        self.is_model_stale = False
 
-    def _write_first_model(self, model: Tensors) -> bool:
-        """Write a model if there is none yet, since a resume may need its frozen weights; return whether it was."""
-        if not (file := self.directory / _MODEL["last"]).exists():
+    @contextmanager
+    def _first_model(self, model: Tensors | None) -> Iterator[bool]:
+        """Write a model before the first checkpoint, if a resume may need layers from it; yield whether it was."""
+        file, is_saved = self.directory / _MODEL["last"], False
+        if model is not None and (self.frozen or (self.unsent and self.unsent.checksums)) and not file.exists():
             with suppress(OSError, DataError):  # the checkpoint may be much smaller, and still fit
                 model.save(file)
-                return True
-        return False
+                is_saved = True
+        try:
+            yield is_saved
+        except Exception:
+            if is_saved:  # the disk may have room for the final model alone
+                file.unlink(missing_ok=True)
+            raise
 
     def write_final(self, model: Tensors) -> None:
         """Write the final model of a run whose last checkpoint was not saved; raises `OSError`."""
