@@ -213,3 +213,25 @@ def test_a_copied_project_imports_its_own_modules_unless_it_says_otherwise(tmp_p
     assert f"imported {tmp_path}/a/tiny_roles.py" in said and f"modules are imported from {tmp_path}/a" in said
     shutil.rmtree(tmp_path / "a")
     assert f"imported {tmp_path}/d/tiny_roles.py" in run("d", "--resume", "runs")
+
+
+@pytest.mark.parametrize("application", ["app.yaml", "."])
+def test_a_copy_takes_only_those_directories_along_that_were_copied(run, tmp_path, monkeypatch, application):
+    (tmp_path / "repo/study/own").mkdir(parents=True)
+    text = APP.replace('"HERE"', f'own, "{tmp_path}/repo", "{Path(__file__).parent}"')
+    (tmp_path / "repo/study/app.yaml").write_text(text)
+    monkeypatch.chdir(tmp_path / "repo/study")
+    run(application)
+    monkeypatch.chdir(copy := shutil.copytree(tmp_path / "repo/study", tmp_path / "backup/study"))
+    assert "that run has finished" in run(application, "--resume", "last")[1]
+    second, _ = run("--resume", "runs")
+    expected = [copy, copy / "own", tmp_path / "repo", Path(__file__).parent]
+    assert list(map(Path, rc.load(second).import_from)) == expected
+
+
+def test_a_finished_run_is_not_shown_for_an_application_that_imports_from_elsewhere(run, rolecall, app):
+    run("app.yaml")
+    Path("other").mkdir()
+    app.write_text(app.read_text().replace("import_from: [", "import_from: [other, "))
+    done = rolecall("run", "app.yaml", "--resume", "last")
+    assert done.code == 2 and "the application differs" in done.err

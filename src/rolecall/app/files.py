@@ -49,7 +49,6 @@ from rolecall.core.files import write_whole
 logger = logging.getLogger(__name__)
 
 INCLUDES_LIMIT = 10  # how deep one file may include another
-_IMPORT_FROM = re.compile(rb"^import_from:.*\n(?:[- ] .*\n)*", re.MULTILINE)
 _KEY_TYPES = frozenset({str, bool, int, float, type(None)})
 
 Marker = Callable[[Any], dict[str, Any]]
@@ -257,15 +256,8 @@ def save(app: App, path: str | os.PathLike[str]) -> None:
 
 
 def is_saved_as(app: App, content: bytes) -> bool:
-    """Return whether `save` writes this for an application, or did so when it had a marker for every object.
-
-    `import_from` is not compared, since it changes when a project is moved.
-    """
-
-    def is_same(text: str) -> bool:
-        return _IMPORT_FROM.sub(b"", text.encode()) == _IMPORT_FROM.sub(b"", content)
-
-    return is_same(_render(app)) or is_same(dump(_with_public_paths(written(app))))
+    """Return whether `save` writes this for an application, or did so when it had a marker for every object."""
+    return content == _render(app).encode() or content == dump(_with_public_paths(written(app))).encode()
 
 
 def list_live_kinds(content: bytes) -> list[str]:

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import msgspec
 
+from rolecall.app.conversion import read
 from rolecall.app.files import is_saved_as, list_live_kinds
 from rolecall.app.population import compact
-from rolecall.app.spec import App
+from rolecall.app.spec import App, with_fields
 from rolecall.cli.options import notify
 from rolecall.cli.resuming import locate_application
 from rolecall.control import registry
@@ -64,13 +65,21 @@ class LastRun:
             return None
         if summary.status != "ok":
             return None
-        if is_saved_as(compact(app), before):
+        if is_saved_as(self._undo_move(compact(app), before), before):
             if live := list_live_kinds(before):
                 notify(f"resume last: app.yaml cannot hold these parts, so they are not compared: {', '.join(live)}")
             return summary
         problem = f"{self.directory} has finished, and the application differs from the app.yaml there"
         hint = "To start a new run, omit --resume; to continue that one with the changes, raise its rounds"
         raise ConfigError("--resume last", problem, hint=hint)
+
+    def _undo_move(self, app: App, before: bytes) -> App:
+        """Return the application with the `import_from` that it had before its project was moved, if it was."""
+        found = re.search(rb"^import_from:.*\n(?:[- ] .*\n)*", before, re.MULTILINE)  # the rest may hold large data
+        saved = [] if found is None else read(found[0].decode(), "app.yaml").tree["import_from"]
+        runs_dir = self.directory.absolute().parent
+        moved = {str(locate_application(old, self.options.runs_dir, runs_dir)): old for old in saved}
+        return with_fields(app, import_from=[new if new in saved else moved.get(new, new) for new in app.import_from])
 
 
 def find_last_run(application: Path, runs_dir: Path, engine: str = "local") -> LastRun | None:

@@ -55,10 +55,14 @@ def read_project_options(directory: Path) -> RunOptions | None:
     if not beside.exists() or beside.resolve() == original.resolve():
         return options
     # A file with other content may be an edited copy, but also that of another project, which must not run unasked.
-    is_same = not original.exists() or (
-        beside.is_file() and original.is_file() and filecmp.cmp(beside, original, False)
-    )
+    files = _find_file(beside), _find_file(original)
+    is_same = not original.exists() or (all(map(Path.is_file, files)) and filecmp.cmp(*files, False))
     return structs.replace(options, application=str(beside if is_same else original), runs_dir=str(runs_dir))
+
+
+def _find_file(application: Path) -> Path:
+    """Return the file that stands for an application that may be a directory."""
+    return next((file for name in ("app.yaml", "app.py") if (file := application / name).is_file()), application)
 
 
 def locate_application(application: str, earlier_runs_dir: str, runs_dir: Path) -> Path:
@@ -86,12 +90,22 @@ def load_with_project(path: Path) -> App:
     saved = read_options(Path(str(app.source.directory))) or earlier
     if has_moved := saved.application != earlier.application:
         moved = {old: locate_application(old, saved.runs_dir, Path(earlier.runs_dir)) for old in app.import_from}
-        app = with_fields(app, import_from=[str(new) if new.is_dir() else old for old, new in moved.items()])
+        project = Path(earlier.application) if Path(earlier.application).is_dir() else Path(earlier.application).parent
+        copies = {old: str(new) for old, new in moved.items() if _is_copy(new, Path(old), project, app)}
+        app = with_fields(app, import_from=[copies.get(old, old) for old in moved])
     app = app if app.import_from else _add_project(app, Path(earlier.application))
     if not has_moved and saved.runs_dir != earlier.runs_dir and app.import_from:
         cause = f"since the project beside this run differs from {earlier.application}"
         notify(f"warning: modules are imported from {', '.join(app.import_from)}, {cause}")
     return app
+
+
+def _is_copy(new: Path, old: Path, project: Path, app: App) -> bool:
+    """Return whether a directory of modules has moved with a project; one outside of it may have stayed."""
+    if new.is_relative_to(project) or not old.exists():
+        return new.is_dir()
+    packages = {module.partition(".")[0] for module in modules(written(app))} - {"rolecall"}
+    return any(PathFinder.find_spec(name, [str(new)]) for name in packages)
 
 
 def _add_project(app: App, original: Path) -> App:
