@@ -273,15 +273,18 @@ def test_the_table_has_runs_whose_files_were_deleted_meanwhile(tmp_path):
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         for event in map(json.loads, process.stdout):
             if event["event"] == "done" and event["done"] == 1:
-                (tmp_path / results(tmp_path)[0]).unlink()
+                next(tmp_path.glob(f"*-seed{event['seed']}-*")).unlink()
     assert (process.returncode, event["runs"]) == (0, 3)
 
 
 @pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
-def test_a_command_whose_output_is_on_a_full_disk_says_so():
+@pytest.mark.parametrize(
+    ("arguments", "code", "said"), [(["list"], 141, "warning: the output cannot"), (["show", "nonsense"], 2, "error: ")]
+)
+def test_a_command_whose_output_is_on_a_full_disk_says_so(arguments, code, said):
     with open("/dev/full", "w") as full:
-        command = [sys.executable, "-m", "rolecall", "data", "list", "--format", "jsonl"]
+        command = [sys.executable, "-m", "rolecall", "data", *arguments, "--format", "jsonl"]
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
-    assert done.returncode == 141
-    assert done.stderr.startswith("warning: the output cannot be written") and done.stderr.count("\n") == 1
+    assert done.returncode == code
+    assert done.stderr.startswith(said) and done.stderr.count("\n") == 1

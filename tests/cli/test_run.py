@@ -349,7 +349,7 @@ def test_a_run_that_can_be_recorded_no_longer_is_an_error_that_names_its_directo
 ) -> None:
     """Whether its logs or its final model do not fit: to a program, no file may be larger than 20,000 bytes."""
     path = application(tmp_path, state, parameters={"rounds": rounds})
-    command = [sys.executable, "-m", "rolecall", "run", str(path), "--runs-dir", str(tmp_path / "runs")]
+    command = [sys.executable, "-B", "-m", "rolecall", "run", str(path), "--runs-dir", str(tmp_path / "runs")]
     done = subprocess.run(command, capture_output=True, text=True, preexec_fn=no_large_files, check=False)
     assert f"error: {only_run(tmp_path)}: the run cannot be recorded (File too large)." in done.stderr, done.stderr
     assert done.returncode == 2
@@ -357,7 +357,7 @@ def test_a_run_that_can_be_recorded_no_longer_is_an_error_that_names_its_directo
 
 
 def no_large_files() -> None:
-    """As a disk that is full is not to be had without privileges."""
+    """As a disk that is full is not to be had without privileges. Use -B, or Python leaves truncated bytecode."""
     resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, 20_000))
 
 
@@ -402,7 +402,7 @@ def test_a_run_that_one_failed_write_has_stopped_keeps_its_results(run, tmp_path
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
 @pytest.mark.parametrize(("format", "is_stderr_full"), [("text", False), ("jsonl", True)])
 def test_output_on_a_full_disk_stops_the_run_cleanly(tmp_path, format, is_stderr_full):
-    path = application(tmp_path, role={"options": {"rounds": 1_000_000}})
+    path = application(tmp_path, role={"options": {"rounds": 1_000_000, "prints": "text " * 5_000}})
     command = [sys.executable, "-m", "rolecall", "run", str(path), "--runs-dir", str(tmp_path / "runs")]
     with open("/dev/full", "w") as full:
         stderr = full if is_stderr_full else subprocess.PIPE
@@ -450,3 +450,12 @@ def test_resume_last_removes_the_partial_first_checkpoint_of_a_killed_attempt(ru
     (partial := killed / ".last-checkpoint.safetensors.abcd1234").mkdir()
     assert run(path, "--resume", "last").code == 0
     assert not partial.exists()
+
+
+@pytest.mark.integration
+def test_a_run_gets_its_summary_if_only_the_log_is_full(tmp_path):
+    path = application(tmp_path, role={"options": {"prints": "text " * 200, "rounds": 30}})
+    command = [sys.executable, "-B", "-m", "rolecall", "run", str(path), "--runs-dir", str(tmp_path / "runs")]
+    subprocess.run(command, capture_output=True, preexec_fn=no_large_files, check=False)
+    assert json.loads((only_run(tmp_path) / "summary.json").read_text())["status"] in ("ok", "stopped")
+    assert (only_run(tmp_path) / "log.txt").stat().st_size == 20_000

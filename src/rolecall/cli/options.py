@@ -156,7 +156,10 @@ def report_errors(debug: bool, *on_failure: Callable[[Failure], None]) -> Iterat
     except (Exception, KeyboardInterrupt) as error:
         failure = failure_of(error)
         for inform in on_failure:
-            inform(failure)
+            try:
+                inform(failure)
+            except BrokenPipeError:  # stderr may still work
+                discard(sys.stdout)
         report_failure(failure, debug=debug)
         raise typer.Exit(failure.exit_code) from error
 

@@ -63,7 +63,7 @@ class Recording:
         """Warn that no more records are written; the metrics are written again at the end."""
         self._lacks_records = True
         problem = str(error) if isinstance(error, ConfigError) else f"the run cannot be recorded: {summary_of(error)}"
-        self._warn(f"{problem.rstrip('.')}. log.txt ends here; the results are saved at the end, if possible.")
+        self._warn(f"{problem.rstrip('.')}. Its logs may end here; the results are saved at the end, if possible.")
 
     def finish(
         self, history: History, *, is_submitted: bool, amend: Callable[[Summary, History], Summary] | None = None

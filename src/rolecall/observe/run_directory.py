@@ -268,13 +268,16 @@ class RunDirectory:
         """Write the final parameters, and how the run ended."""
         if final is not None:
             self.save_model(final)
-        self._write(self._log, f"{summary.wall_s:12.6f}  info     {summary.name} ended: {summary.status}\n")
+        with suppress(ConfigError):  # the summary may still fit
+            self._write(self._log, f"{summary.wall_s:12.6f}  info     {summary.name} ended: {summary.status}\n")
         self._summarise(summary)
 
     def fail(self, failure: Failure) -> None:
         """Write how the run failed, with the traceback."""
-        self._write(self._log, printable(f"{failure.status}: {failure.error}\n{failure.traceback}"))
-        self._summarise(failure)
+        try:
+            self._write(self._log, printable(f"{failure.status}: {failure.error}\n{failure.traceback}"))
+        finally:
+            self._summarise(failure)
 
     def close(self) -> None:
         """Close the files; safe to call twice, and where something could not be written."""

@@ -75,7 +75,7 @@ def _is_shown() -> bool:
 
 
 class _Printed:
-    """A standard stream that also passes each whole line to `on_line`.
+    """A standard stream that also passes each whole line to `on_line`, so a role need not fail if the stream does.
 
     With `unfinished`, the stream gets whole lines only, and `unfinished` the text of a line so far.
     """
@@ -93,7 +93,8 @@ class _Printed:
     def write(self, text: str) -> int:
         """Write to the stream, and pass on the lines that are complete now."""
         if self._unfinished is None:
-            self._stream.write(text)
+            with contextlib.suppress(OSError):
+                self._stream.write(text)
         thread = threading.get_ident()
         *lines, rest = (self._begun.pop(thread, "") + text).split("\n")
         if rest:
@@ -101,15 +102,22 @@ class _Printed:
         for line in map(last_state, lines):
             self._end(line)
         if self._unfinished is not None and rest:
-            self._unfinished(last_state(rest))
+            with contextlib.suppress(OSError):
+                self._unfinished(last_state(rest))
         return len(text)
 
     def _end(self, line: str) -> None:
         if self._unfinished is not None:
-            self._unfinished("")
-            self._stream.write(f"{line}\n")
+            with contextlib.suppress(OSError):
+                self._unfinished("")
+                self._stream.write(f"{line}\n")
         if line.strip():
             self._on_line(line)
+
+    def flush(self) -> None:
+        """Flush the stream, if that is possible."""
+        with contextlib.suppress(OSError):
+            self._stream.flush()
 
     def finish(self) -> None:
         """End unfinished lines."""
