@@ -208,8 +208,15 @@ class Packing(rc.Role):
     async def pack_all(self) -> AsyncIterator[Box]:
         yield LabelledBox(1, "first")
 
+    @rc.service
+    async def list_stock(self) -> list[Box]:
+        return []
+
 
 class Repacking(Packing):
+    async def list_stock(self):
+        return [1, 2]
+
     async def pack(self, size):
         return await super().pack(size) if size else {"size": 0, "why": "empty"}
 
@@ -222,6 +229,7 @@ class Ordering(rc.Role):
     other: Repacking = rc.one()
 
     async def main(self) -> None:
+        assert await self.other.list_stock() == [1, 2]
         async with self.base.pack_all() as boxes:
             labels = [box.label async for box in boxes]
         self.log(labels=" ".join([*labels, (await self.base.pack(2)).label]), why=(await self.other.pack(0))["why"])

@@ -56,7 +56,8 @@ class Signature:
         self.parameters: tuple[Parameter, ...] = tuple(self._parameters(function, inherited | hints))
         self.result: Any = hints.get("return", Any)
         self.promised: Any = self.result
-        if overridden is not None and self.result in (Any, object) and _holds_structs(overridden.promised):
+        is_vague = accepted_classes(self.result) == _UNCHECKED and not _holds_structs(self.result)
+        if is_vague and overridden is not None and _holds_structs(overridden.promised):
             self.promised = overridden.promised
         self._bindable = signature_of(function)
         self._text = _shown(self.parameters, self.result)

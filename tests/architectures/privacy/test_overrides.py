@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import pytest
@@ -262,7 +263,12 @@ class Opaque(fedavg.Trainer):
         return await super().train(params, round)
 
 
-@pytest.mark.parametrize("trainer", [Unannotated, MaybeUpdating, Opaque])
+class Vague(fedavg.Trainer):
+    async def train(self, params: rc.Tensors, round: int) -> Any | None:
+        return await super().train(params, round)
+
+
+@pytest.mark.parametrize("trainer", [Unannotated, MaybeUpdating, Opaque, Vague])
 @pytest.mark.parametrize("protection", ["central", "local"])
 def test_the_annotations_of_a_trainer_change_neither_its_result_nor_what_is_refused(protection, trainer):
     class AskingTwice(fedavg.Coordinator):
@@ -275,3 +281,22 @@ def test_the_annotations_of_a_trainer_change_neither_its_result_nor_what_is_refu
     assert (own.digest, own.last("epsilon")) == (plain.digest, plain.last("epsilon"))
     with pytest.raises(ApplicationFailed, match="cannot protect"):
         rc.run_sync(build(protection, trainer=trainer, coordinator=AskingTwice))
+
+
+class Probed(Unannotated):
+    @rc.task
+    async def probe(self, params, round):
+        return await self.train(params, round)
+
+
+class Probing(fedavg.Coordinator):
+    async def round(self, round, params):
+        await self.trainers.call(Probed.probe, params, round)
+        return await super().round(round, params)
+
+
+def test_updates_that_epsilon_cannot_count_get_a_warning(caplog):
+    rc.run_sync(build("local", trainer=Probed))
+    assert "epsilon may not count" not in caplog.text
+    rc.run_sync(build("local", trainer=Probed, coordinator=Probing))
+    assert "probe returns an update without declaring it, so epsilon may not count it" in caplog.text

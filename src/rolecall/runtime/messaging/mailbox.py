@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import Callable
 from math import inf
 from typing import Any
 
 import anyio
+import msgspec
 
 from rolecall.core.channels import ChannelOptions
 from rolecall.core.context import CURRENT, Handling, chain
@@ -469,4 +471,5 @@ class MailboxWorker:
 
 def _choose_hint(value: Any, promised: Any, own: Any) -> Any:
     """Return the type to check a result as; an override that declares none may return another than its base."""
-    return promised if isinstance(value, accepted_classes(promised)) else own
+    is_struct = isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value)
+    return promised if is_struct and isinstance(value, accepted_classes(promised)) else own

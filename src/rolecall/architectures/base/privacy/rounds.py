@@ -22,13 +22,14 @@ from rolecall.architectures.base.privacy.spending import BudgetSpent, PrivacySpe
 from rolecall.architectures.base.rounds.coordinators import Collected, Coordinator
 from rolecall.architectures.base.rounds.selectors import ClientSelector, RandomSelector
 from rolecall.architectures.base.tolerance import Sent, answered, ask_optional, overrides
+from rolecall.architectures.base.training.releasing import declares_result
 from rolecall.architectures.base.training.trainers import Learner, LocalTester
 from rolecall.architectures.base.transforming import keeps_state
 from rolecall.core.declarations import name_without_extensions
 from rolecall.core.errors import CallerError, ConfigError, list_some
 from rolecall.core.privacy_account import NoisyRounds, PrivacyRelease
 from rolecall.core.randomness import is_packaged
-from rolecall.core.signatures import Signature, accepted_classes
+from rolecall.core.signatures import Signature
 from rolecall.core.site_policy import SitePolicy, get_site_policy
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update, mean_metrics
@@ -250,8 +251,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
 
     def _check_call(self, who: rc.RoleId, channel: Signature) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
         """Refuse to ask a client for an update that the mechanism would not get, or has not been charged for."""
-        kinds = accepted_classes(channel.promised)
-        is_update = any(issubclass(kind, Update | Gradient | EncodedResult) for kind in kinds)
+        is_update = declares_result(channel, Update, Gradient, EncodedResult)
         if (is_update or channel.promised_item is SecureReply) and who in self.clients:
             if self._asked is None or (who in self._asked and not isinstance(self.privacy, CentralDP)):
                 self._refuse_bypass()

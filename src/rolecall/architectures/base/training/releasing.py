@@ -14,9 +14,11 @@ from typing import Any, Final, cast
 import msgspec
 
 import rolecall as rc
+from rolecall.architectures.base.host import warn_once
 from rolecall.architectures.base.transforming import Sent, Transforming, transform_result
 from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
+from rolecall.core.signatures import Signature, accepted_classes
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
 from rolecall.learn.codecs import Encoded
@@ -45,7 +47,13 @@ class ReleasingClient(rc.Role):
             result = await handler(*args, **kwargs)
             if not isinstance(result, Update | Gradient):
                 return self._require_no_tensors(channel.name, result)
-            names = [parameter.name for parameter in channel.signature(type(self)).parameters]
+            signature = channel.signature(type(self))
+            if self._name_protection() == "privacy" and not declares_result(signature, Update):
+                text = (
+                    "%s returns an update without declaring it, so epsilon may not count it. Add `-> Update`."
+                )
+                warn_once(self, channel.name, text, channel.name)
+            names = [parameter.name for parameter in signature.parameters]
             given = dict(zip(names, args, strict=False)) | {name: kwargs[name] for name in names if name in kwargs}
             params = next((value for value in given.values() if isinstance(value, Tensors)), None)
             round = given.get("round", next((value for value in given.values() if type(value) is int), None))
@@ -67,6 +75,11 @@ class ReleasingClient(rc.Role):
             hint = f"Return a model as the update of `train`, return statistics as a list, or remove {word}="
             raise ConfigError(word, problem, hint=hint)
         return value
+
+
+def declares_result(channel: Signature, *kinds: type) -> bool:
+    """Return whether a channel is annotated to return one of some classes, by which a coordinator counts updates."""
+    return any(issubclass(each, kinds) for each in accepted_classes(channel.promised))
 
 
 def holds_tensors(value: Any, size: float = math.inf, masked: tuple[type, ...] = ()) -> bool:
