@@ -49,9 +49,7 @@ class ReleasingClient(rc.Role):
                 return self._require_no_tensors(channel.name, result)
             signature = channel.signature(type(self))
             if self._name_protection() == "privacy" and not declares_result(signature, Update):
-                text = (
-                    "%s returns an update without declaring it, so epsilon may not count it. Add `-> Update`."
-                )
+                text = "%s returns an update without declaring it, so epsilon may not count it. Add `-> Update`."
                 warn_once(self, channel.name, text, channel.name)
             names = [parameter.name for parameter in signature.parameters]
             given = dict(zip(names, args, strict=False)) | {name: kwargs[name] for name in names if name in kwargs}
