@@ -215,11 +215,11 @@ def test_a_copied_project_imports_its_own_modules_unless_it_says_otherwise(tmp_p
     assert f"imported {tmp_path}/d/tiny_roles.py" in run("d", "--resume", "runs")
 
 
-@pytest.mark.parametrize("application", ["app.yaml", "."])
-def test_a_copy_takes_only_those_directories_along_that_were_copied(run, tmp_path, monkeypatch, application):
+@pytest.mark.parametrize(("name", "application"), [("app.yaml", "app.yaml"), ("app.yaml", "."), ("app.yml", ".")])
+def test_a_copy_takes_only_those_directories_along_that_were_copied(run, tmp_path, monkeypatch, name, application):
     (tmp_path / "repo/study/own").mkdir(parents=True)
     text = APP.replace('"HERE"', f'own, "{tmp_path}/repo", "{Path(__file__).parent}"')
-    (tmp_path / "repo/study/app.yaml").write_text(text)
+    (tmp_path / "repo/study" / name).write_text(text)
     monkeypatch.chdir(tmp_path / "repo/study")
     run(application)
     monkeypatch.chdir(copy := shutil.copytree(tmp_path / "repo/study", tmp_path / "backup/study"))

@@ -63,7 +63,7 @@ def load(path: str | os.PathLike[str]) -> App:
     Raises:
         ConfigError: the file is not a valid application; the message names the file, line and key.
     """
-    found = _found(Path(path))
+    found = find_application_file(Path(path))
     if found.suffix.lower() == ".py":
         return _from_python(found)
     added: set[str] = set()
@@ -85,7 +85,7 @@ def _warn_of_unused(app: App, added: set[str], references: set[str]) -> None:
             logger.warning("%s: nothing refers to this parameter, so it has no effect.%s", where, hint)
 
 
-def _found(path: Path) -> Path:
+def find_application_file(path: Path) -> Path:
     """Return the file that a path means: itself, or the application in a directory."""
     names = ("app.yaml", "app.yml", "app.py")
     if path.is_dir():

@@ -13,7 +13,7 @@ from pathlib import Path
 from msgspec import structs
 
 from rolecall.app.expansion import override_limits
-from rolecall.app.files import list_live_kinds, load, written
+from rolecall.app.files import find_application_file, list_live_kinds, load, written
 from rolecall.app.importing import home_of, modules
 from rolecall.app.spec import App, with_fields
 from rolecall.app.values import overridden
@@ -55,14 +55,15 @@ def read_project_options(directory: Path) -> RunOptions | None:
     if not beside.exists() or beside.resolve() == original.resolve():
         return options
     # A file with other content may be an edited copy, but also that of another project, which must not run unasked.
-    files = _find_file(beside), _find_file(original)
-    is_same = not original.exists() or (all(map(Path.is_file, files)) and filecmp.cmp(*files, False))
+    is_same = not original.exists() or _has_same_content(beside, original)
     return structs.replace(options, application=str(beside if is_same else original), runs_dir=str(runs_dir))
 
 
-def _find_file(application: Path) -> Path:
-    """Return the file that stands for an application that may be a directory."""
-    return next((file for name in ("app.yaml", "app.py") if (file := application / name).is_file()), application)
+def _has_same_content(application: Path, other: Path) -> bool:
+    try:
+        return filecmp.cmp(find_application_file(application), find_application_file(other), False)
+    except ConfigError:  # one is not an application
+        return False
 
 
 def locate_application(application: str, earlier_runs_dir: str, runs_dir: Path) -> Path:
