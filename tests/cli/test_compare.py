@@ -231,6 +231,12 @@ class Broken(Transform):
         raise RuntimeError("a bug")
 
 
+class Killed(Transform):
+    def on_server(self, change, context):
+        import os, signal
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
 def make():
     return SklearnModel(SGDClassifier(loss="log_loss", learning_rate="constant", eta0=0.003), inputs=64, classes=10)
 """
@@ -255,6 +261,26 @@ def test_warnings_of_a_run_are_shown_and_finished_runs_outlast_a_failure(rolecal
     assert [run.contender for run in Comparison.load(tmp_path).runs] == ["a"]
     (tmp_path / "comparison.json").unlink()
     assert [run.contender for run in Comparison.load(tmp_path).runs] == ["a"]
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")
+def test_keep_going_continues_after_a_run_whose_process_was_killed(rolecall, own_parts, tmp_path):
+    options = ("--set", "a:transforms=compared_parts:Killed", "--seeds", "1", "--jobs", "1", "--out", tmp_path)
+    done = rolecall("compare", "a=fedavg", "b=fedavg", *TINY, *options, "--keep-going")
+    assert done.code == 0
+    killed, finished = Comparison.load(tmp_path).runs
+    assert "lack of memory" in killed.error
+    assert finished.error is None and finished.points
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_the_table_is_printed_if_a_figure_cannot_be_written(rolecall, tmp_path):
+    done = rolecall("compare", "fedavg", *TINY, "--seeds", "1", "--out", tmp_path, "--plot", "/proc/curves.png")
+    assert done.code == 2
+    assert "the figure cannot be written" in done.err
+    assert str(Comparison.load(tmp_path)) in done.out
 
 
 @pytest.mark.integration

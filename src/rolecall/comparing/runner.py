@@ -134,6 +134,10 @@ class ComparisonRunner:
             self._notify("Stopping. Finished runs are kept, and the same command resumes from there.")
 
     async def _run_worker(self, missing: deque[RunSpec]) -> None:
+        while missing:
+            await self._run_process(missing)
+
+    async def _run_process(self, missing: deque[RunSpec]) -> None:
         """Let one process carry out run after run: starting it takes longer than a small run."""
         command = [sys.executable, "-P", "-m", "rolecall.comparing.runner", str(self._store.directory)]
         # In a session of its own, so that Ctrl-C reaches this process alone, which ends the worker.
@@ -142,7 +146,7 @@ class ComparisonRunner:
             async with anyio.create_task_group() as tasks:
                 worker = _Worker(process)
                 tasks.start_soon(worker.read_errors)
-                while missing:
+                while missing and process.returncode is None:
                     await self._run_one(worker, missing.popleft())
                 tasks.cancel_scope.cancel()
         finally:
@@ -201,10 +205,10 @@ class ComparisonRunner:
         for row in shown.summary():
             facts = {**row, "spread": row["spread"] or 0.0, "virtual_s": row["time_s"]}
             self._printer.row("compared", facts, {})
+        self._printer.text(f"{shown}\n" if runs else "")  # before the figures, which may fail
         figures = self._save_figures(shown) if any(run.points for run in runs) else []
         status = "stopped" if self._interrupted else "ok"
-        text = f"{shown}\n" if runs else ""
-        text += "".join(f"figure: {figure}\n" for figure in figures)
+        text = "".join(f"figure: {figure}\n" for figure in figures)
         self._printer.finish(text, status=status, runs=len(runs), figure=next(iter(figures), None))
 
     def _save_figures(self, comparison: Comparison) -> list[str]:
@@ -262,7 +266,7 @@ class _Worker:
             await self._process.stdin.send(json.encode([spec, key]) + b"\n")
 
     async def receive(self) -> tuple[str, Any]:
-        """Return the next message: `point`, `warning`, `done`, `failed` if the application has, or else `error`."""
+        """Return the next message: `point`, `warning`, `done`, `failed` if the run or its process has, or `error`."""
         async for line in self._lines:
             with suppress(DecodeError):  # what a library of the user's has printed past `sys.stdout`
                 return json.decode(line, type=tuple[str, Any])
@@ -272,7 +276,7 @@ class _Worker:
             " It was killed, perhaps for lack of memory; lower --jobs, and repeat the command." if code == -9 else ""
         )
         error = f"its process ended with code {code}.{cause} {self._errors.strip()}".strip()
-        return "error", structs.asdict(Failure(status="failed", error=error, error_type="ProcessEnded", exit_code=1))
+        return "failed", structs.asdict(Failure(status="failed", error=error, error_type="ProcessEnded", exit_code=1))
 
 
 def _first(error: BaseException) -> BaseException:

@@ -150,6 +150,11 @@ class Printer:
         """Print a result: `facts` to programs, `text` to people."""
         self._write(line_of({"event": event, **facts}) if self._is_json else f"{text}\n")
 
+    def text(self, text: str) -> None:
+        """Print text to people only."""
+        if not self._is_json:
+            self._write(text)
+
     def row(self, event: str, facts: Mapping[str, Any], columns: Mapping[str, Any] | None = None) -> None:
         """Print a row of a table: `facts` to programs, `columns` under their names to people, unless it is empty."""
         if self._is_json:

@@ -82,7 +82,7 @@ def test_a_first_model_does_not_keep_the_room_of_a_checkpoint_that_has_failed(tm
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "best-model.safetensors"])
-def test_the_best_checkpoint_is_kept_if_its_model_could_not_be_written(tmp_path, monkeypatch, name):
+def test_the_best_checkpoint_is_kept_if_its_model_could_not_be_written(tmp_path, monkeypatch, caplog, name):
     def save(self, file):
         if file.name == name and file.exists() and read_checkpoint(tmp_path / "last-checkpoint.safetensors").round == 2:
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -96,3 +96,5 @@ def test_the_best_checkpoint_is_kept_if_its_model_could_not_be_written(tmp_path,
     )
     run(fedavg.app(model, "digits", clients=2, rounds=3, test_every=1), tmp_path)
     assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == 2
+    assert "that of round 2 was saved, but its models were not: No space left on device" in caplog.text
+    assert "none was saved" not in caplog.text

@@ -109,7 +109,7 @@ class Checkpoints:
         self.model_role: RoleId | None = None
         """The role whose model that is."""
         self.is_model_stale = False
-        """Whether the latest checkpoint was not saved, so that `model.safetensors` is of an earlier round or run."""
+        """Whether the latest model was not saved, so that `model.safetensors` is of an earlier round or run."""
         self.frozen = resumed.frozen if resumed is not None else None
         """The checksums of the model's frozen entries, once they are known."""
         self.unsent = resumed.unsent if resumed is not None else None
@@ -209,7 +209,7 @@ class Checkpoints:
         is_best = checkpoint.score is not None and (self._best is None or checkpoint.score > self._best)
         best = checkpoint.score if is_best else self._best
         last = self.directory / _CHECKPOINT.format("last")
-        aside = None
+        aside, is_saved = None, False
         try:
             if self._written is not None and _identify(self._written) != self._written_as:
                 problem = f"another run seems to write to {self.directory} at the same time, or files were removed"
@@ -229,6 +229,7 @@ class Checkpoints:
             if is_best:  # before the models, whose writing may fail
                 _keep(last, self.directory / _CHECKPOINT.format("best"))
                 self._best, self._site_keys["best"] = best, self._site_keys["last"]
+            is_saved = True
             if model is not None:
                 if not is_model_saved:
                     model.save(self.directory / _MODEL["last"])
@@ -241,8 +242,13 @@ class Checkpoints:
             if aside is not None:  # not before: the run may have gone on from one of them
                 self._forget(aside)
         except OSError as error:
-            raise DataError(last, f"cannot be written: {error.strerror or error}") from error
-        self.is_model_stale = False
+            if not is_saved:
+                raise DataError(last, f"cannot be written: {error.strerror or error}") from error
+            text = "checkpoints: that of round %d was saved, but its models were not: %s"
+            logger.warning(text, checkpoint.round, error.strerror or error)
+            self.is_model_stale = True
+        else:
+            self.is_model_stale = False
 
     @contextmanager
     def _first_model(self, model: Tensors | None) -> Iterator[bool]:
