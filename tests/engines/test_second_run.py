@@ -9,6 +9,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import fedavg
+from rolecall.core.caching import clear_run_caches
 from rolecall.core.notices import warn_once
 from rolecall.learn import ArrayDataset, LogisticRegression, load, shard
 
@@ -109,3 +110,83 @@ def test_a_transform_that_is_set_after_a_run_is_applied():
     before = train(used)
     used.factor = fresh.factor = -1
     assert before != train(used) == train(fresh)
+
+
+def make_items():
+    """Return a dataset whose labels are known only from its items."""
+
+    class Items(pytest.importorskip("torch").utils.data.Dataset):
+        rows, kinds = np.array(load("digits").x[:200]), np.array(load("digits").y[:200])
+
+        def __len__(self):
+            return len(self.kinds)
+
+        def __getitem__(self, at):
+            return self.rows[at], self.kinds[at]
+
+    return Items()
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+def test_the_same_application_reads_labels_again_in_each_run(engine):
+    def build():
+        return fedavg.app(LogisticRegression, data, clients=2, rounds=1, test="digits", partition="shards(1)")
+
+    def train(app):
+        return rc.run_sync(app, engine=engine, seed=0).digest
+
+    data = make_items()
+    before = train(app := build())
+    data.kinds[:] = data.kinds[::-1].copy()
+    assert before != train(app) == train(build())
+
+
+def test_the_targets_of_a_loader_are_those_of_the_current_run():
+    torch = pytest.importorskip("torch")
+    seen = []
+
+    def train(net, loader, context):
+        seen.append(set(np.asarray(loader.dataset.targets)))
+        net[1].bias.data += 1
+
+    data, net = make_items(), torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
+    app = fedavg.app(rc.learn.TorchModel(net, train=train), [data], test="digits", rounds=1)
+    for label in (0, 1):
+        data.kinds[:] = label
+        rc.run_sync(app)
+    assert seen == [{0}, {1}]
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+def test_a_run_gets_its_own_partition_while_another_is_active(engine):
+    found = []
+
+    def split(data, clients, rng):
+        return np.split(np.arange(len(data)), [len(found) * 300 + 100])
+
+    class Background(rc.Role):
+        async def main(self):
+            for _ in range(2):
+                found.append(await self.compute(lambda: count_samples("digits", engine, partition=split)[0]))
+
+    rc.run_sync(rc.App(name="outer", nodes={"a": rc.NodeSpec()}, roles={"a": {"other": rc.RoleSpec(Background)}}))
+    assert found == [100, 400]
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+def test_the_clients_of_a_run_share_one_partition_while_caches_are_cleared(engine):
+    calls = []
+
+    def split(data, clients, rng):
+        calls.append(clients)
+        return np.array_split(np.arange(len(data)), clients)
+
+    def make(index):
+        with calling:
+            clear_run_caches()  # as another run does that begins or ends
+            return shard("digits", split, index, 3)
+
+    calling = threading.Lock()
+    app = fedavg.app(LogisticRegression, make, clients=3, rounds=1, test="digits")
+    rc.run_sync(app, engine=engine)
+    assert calls == [3]

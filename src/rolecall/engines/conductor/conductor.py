@@ -12,7 +12,7 @@ import anyio
 
 from rolecall.app.population import samples_of
 from rolecall.app.structure import calls
-from rolecall.core.caching import using_run_caches
+from rolecall.core.caching import clear_run_caches
 from rolecall.core.errors import NAMED, RolecallError
 from rolecall.core.ids import RoleId
 from rolecall.core.records import DEPLOYMENT
@@ -101,15 +101,15 @@ class Conductor:
             CallerError: the application does not fit together.
         """
         stop = self._run.stop
+        clear_run_caches()
         try:
-            with using_run_caches():
-                if not stop.is_set():
-                    await self._do((start, self._deploy, self._set_up), stop)
-                if stop.is_set():
-                    self.result.status = "stopped"
-                else:
-                    ready()
-                    await self._do((self._work,))
+            if not stop.is_set():
+                await self._do((start, self._deploy, self._set_up), stop)
+            if stop.is_set():
+                self.result.status = "stopped"
+            else:
+                ready()
+                await self._do((self._work,))
         except Exception as failure:
             if self._worked:
                 leaving(failure, self.result)
@@ -117,6 +117,7 @@ class Conductor:
                     await self._rescue_states()
             raise
         finally:
+            clear_run_caches()
             with anyio.CancelScope(shield=True):
                 if over is not None:
                     await over()

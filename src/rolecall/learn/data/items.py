@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Siz
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar, cast
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 import numpy.typing as npt
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
-from rolecall.core.caching import clear_with_run_caches
+from rolecall.core.caching import per_run
 from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
@@ -52,9 +52,9 @@ LABELS: Final = ("labels", "label", "label_ids")
 _Part: TypeAlias = Literal["samples", "labels", "partition"]
 _AT_ONCE = 256
 _COMPARED_ITEMS: Final = 1_000
-_PLAIN: Final = WeakValueDictionary[int, Any]()
+_get_plain: Final = per_run(WeakValueDictionary[int, Any])
 """The user's datasets, by `id`, that were found to hold nothing but their `x` and `y`."""
-clear_with_run_caches(_PLAIN.clear)
+_get_labels: Final = per_run(WeakKeyDictionary["ItemDataset", Array])
 _BY_SAMPLE: Final = ("targets", "labels", "data", "samples", "imgs", "x", "y", "X", "Y")
 """Usual names of the attributes of a data set that have a value for each sample."""
 OWN_LOOPS: Final = "give TorchModel train= and evaluate=, functions of (module, loader, context)"
@@ -89,9 +89,6 @@ class ItemDataset:
         self._indices: Indices = np.arange(len(items)) if indices is None else to_numpy(indices, np.int64)
         source = items.source if isinstance(items, SampleStream) else items
         self.name, self.held_out = type(source).__name__, held_out
-
-    def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "_known_labels"}  # found again elsewhere
 
     def __len__(self) -> int:
         return len(self._indices)
@@ -199,7 +196,7 @@ class ItemDataset:
 
     @property
     def y(self) -> Array:
-        """The label of each item. Items are read once, unless their class is known to return its stored labels."""
+        """The label of each item. Items are read once in a run, unless their class returns its stored labels."""
         return cast(Array, _Column(self, "labels"))
 
     def find_stored_labels(self) -> Array | None:
@@ -271,8 +268,13 @@ class ItemDataset:
             return stored[self._indices]  # the transform makes other targets of classes, such as smoothed vectors
         return self._known_labels
 
-    @cached_property
+    @property
     def _known_labels(self) -> Array:
+        if (found := (known := _get_labels()).get(self)) is None:
+            found = known[self] = self._find_labels()
+        return found
+
+    def _find_labels(self) -> Array:
         stored = _labels(self._items)
         is_exact = self._collate is None and all(map(_returns_stored_labels, _list_parts(self._items)))
         found = None
@@ -543,7 +545,7 @@ def _is_plain(given: Any) -> bool:
 
     Raises `ConfigError` for one that only resembles a dataset, such as a graph or a table with further columns.
     """
-    if _PLAIN.get(id(given)) is given:
+    if _get_plain().get(id(given)) is given:
         return True
     name, count = type(given).__name__, len(given)
     hint = "Give rolecall.learn.ArrayDataset(x, y), or a Dataset of torch whose items have all that the model needs"
@@ -559,7 +561,7 @@ def _is_plain(given: Any) -> bool:
             if any(_is_other_item(given, at, x, y) for at in range(0, count, max(1, count // _COMPARED_ITEMS))):
                 return False
     with suppress(TypeError):  # it has `__slots__`
-        _PLAIN[id(given)] = given
+        _get_plain()[id(given)] = given
     return True
 
 

@@ -149,7 +149,7 @@ def shard(
     `Partition`). All clients must use the same `seed`, so that their partitions are disjoint; in an element, the
     runtime provides it. Raises what `load` and `partition` raise, and `ConfigError` if `index` is not below `of`.
 
-    The last partitions of the same objects are reused until a run begins or ends.
+    The last partitions of the same objects are reused within a run, and outside of one until a run begins or ends.
     """
     if not 0 <= index < of:
         raise ConfigError("shard", f"index is {index}, of is {of}", hint="The index runs from 0 to of - 1")

@@ -19,6 +19,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, Sampler, Subset, TensorDataset, default_collate
 from torch.utils.data import Dataset as TorchData
 
+from rolecall.core.caching import per_run
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import lend
@@ -33,7 +34,7 @@ from rolecall.learn.pytorch.drawing import guard_reads
 from rolecall.learn.pytorch.reading import BatchReader
 
 _END: Final = object()
-_COPIES: Final[WeakKeyDictionary[ItemDataset, tuple[Any, dict[str, Any]]]] = WeakKeyDictionary()
+_get_copies: Final = per_run(WeakKeyDictionary[ItemDataset, tuple[Any, dict[str, Any]]])
 """The copy of a client's data set that has `targets`, and the attributes that it last took from the original."""
 _COLLATED: Final[set[str]] = set()
 """The names of the data sets that a loader has been made for."""
@@ -192,7 +193,7 @@ def _with_targets(data: ItemDataset) -> Any:
         return view
     if not hasattr(items, "__dict__"):
         return items
-    if data not in _COPIES:
+    if data not in (copies := _get_copies()):
         try:
             view = copy.copy(items)
         except Exception:  # such as a `__getattr__` that recurses in an empty object; training needs no `targets`
@@ -200,8 +201,8 @@ def _with_targets(data: ItemDataset) -> Any:
         if view is items or vars(view) is vars(items):
             return items
         vars(view)["targets"] = data.subset(np.arange(len(data))).y  # `data.y` would keep the key alive
-        _COPIES[data] = view, {}
-    view, taken = _COPIES[data]
+        copies[data] = view, {}
+    view, taken = copies[data]
     changed = {name: value for name, value in vars(items).items() if taken.get(name, _END) is not value}
     vars(view).update(changed)
     taken.update(changed)

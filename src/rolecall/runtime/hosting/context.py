@@ -11,6 +11,7 @@ import secrets
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextvars import Context
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, Literal, TypeAlias
@@ -18,6 +19,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 from anyio.abc import TaskGroup
 
+from rolecall.core.caching import CACHE_OWNER
 from rolecall.core.context import context_of
 from rolecall.core.errors import RelationshipError, summary_of
 from rolecall.core.ids import RoleId, matches
@@ -215,7 +217,18 @@ class NodeContext(ABC):
 
     def spawn(self, function: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
         """Start a task of the node, in a context of its own; it must not raise."""
-        _ = context_of(self.name).run(partial(self._tasks.start_soon, function, name=name))
+        _ = self.make_context().run(partial(self._tasks.start_soon, function, name=name))
+
+    def make_context(self) -> Context:
+        """Return the context for a new task of the node."""
+        context = context_of(self.name)
+        context.run(CACHE_OWNER.set, self)
+        return context
+
+    @property
+    def run_values(self) -> dict[object, Any]:
+        """See `CacheOwner`."""
+        return self.cache.values
 
     def on_loop(self, function: Callable[..., None], *args: Any) -> None:
         """Call a function on the event loop: at once on its own thread, soon from any other."""

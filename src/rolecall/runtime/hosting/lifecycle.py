@@ -13,7 +13,8 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup
 
-from rolecall.core.context import CURRENT, Handling, chain, context_of
+from rolecall.core.caching import using_caches_of
+from rolecall.core.context import CURRENT, Handling, chain
 from rolecall.core.declarations import Declarations
 from rolecall.core.errors import LifecycleError, NodeLost, Parked, RemoteError, RoleLost, RoleMoved, is_parked
 from rolecall.core.ids import RoleId
@@ -195,7 +196,7 @@ class RoleLifecycle(ABC):
             self.node.spawn(functools.partial(self._track_alone, function, scope), name)
             return
         if self._tasks is not None:
-            _ = context_of(self.node.name).run(
+            _ = self.node.make_context().run(
                 functools.partial(self._tasks.start_soon, self._track, function, name=name)
             )
             return
@@ -261,7 +262,7 @@ class RoleLifecycle(ABC):
             raise LifecycleError(f"{self.id} cannot start: it is {self.status.value}.")
         self._enter(Status.STARTING)
         try:
-            with anyio.CancelScope() as self._starting:
+            with anyio.CancelScope() as self._starting, using_caches_of(self.node):  # the task may be a conductor's
                 await self._prepare()
                 if is_packaged(type(self.role).setup):
                     await self.role.setup()

@@ -96,6 +96,8 @@ class RunCache:
         """Raises for a role whose newly loaded data do not fit those of the others."""
         self.layouts: set[Hashable] = set()
         """The layouts of data that have been reported to the conductor."""
+        self.values: dict[object, Any] = {}
+        """The results of functions with `per_run`."""
         self._templates: dict[str, dict[str, _Template]] = {}
         self._objects: dict[int, tuple[list[Any], Any]] = {}
         self._decoding = threading.Lock()
