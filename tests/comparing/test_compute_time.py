@@ -95,3 +95,15 @@ def test_each_step_has_an_overhead(module, options, batch_size):
 def test_cost_needs_a_batch_size():
     with pytest.raises(ValueError, match="batch size of a cost is 0"):
         rc.Batches(10, 0)
+
+
+def test_one_error_while_operations_are_counted_does_not_change_the_count():
+    errors = [torch.OutOfMemoryError()]
+
+    class Flaky(nn.Linear):
+        def forward(self, x):
+            if errors:
+                raise errors.pop()
+            return super().forward(x)
+
+    assert TorchModel(Flaky(16, 2)).count_flops(DATA) == 4 * 5 * 16 * 2

@@ -250,7 +250,8 @@ class Batching:
             shapes = tuple(tuple(leaf.shape) for leaf in tree_leaves(inputs) if isinstance(leaf, torch.Tensor))
             if shapes not in self._flops:
                 self._flops[shapes] = None
-                for device in dict.fromkeys((CPU, device_here(self._device))):  # the fused kernels of GPUs count as 0
+                # The fused kernels of GPUs count as 0. On a CPU, the second attempt outlasts a transient error.
+                for device in (CPU, device_here(self._device)):
                     with suppress(Exception), self.pool.trial_copy(device) as module:
                         moved = tree_map_only(torch.Tensor, partial(torch.Tensor.to, device=device), inputs)
                         with PrivateRandom(0).drawing(once=True):
