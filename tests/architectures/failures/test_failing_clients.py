@@ -14,9 +14,9 @@ import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import etree, fedavg, fedprox, fedsgd, gossip, hfl, scaffold
+from rolecall.architectures import allreduce, etree, fedavg, fedprox, fedsgd, gossip, hfl, scaffold
 from rolecall.architectures.base import CollectiveAggregator, GradientAggregator, GradientTrainer, Learner, Trainer
-from rolecall.learn import MLP, ArrayDataset, Gradient, Score, Update
+from rolecall.learn import MLP, ArrayDataset, Gradient, Score, Transform, Update
 from rolecall.learn.privacy import CentralDP
 from tests.architectures.references import serial_federated as serial
 from tests.architectures.small import with_class
@@ -358,3 +358,19 @@ async def test_a_run_ends_with_the_node_of_the_server(sim_seed: int, net: Any, s
         async with rc.simulation(on_edge(net, shards), seed=sim_seed) as sim:
             sim.at(0.05).crash("server")
             await sim.finished()
+
+
+def test_an_all_reduce_that_fails_names_the_step_and_the_options_of_its_builder():
+    class Failing(Transform):
+        def on_client(self, change, context):
+            if (context.client, context.round) == ("node2", 3):
+                raise OSError("no such file")
+            return change
+
+    def run(**options):
+        app = allreduce.app(MLP, "digits", clients=3, rounds=4, transforms=[Failing()], **options)
+        return rc.run_sync(app, engine="sim", seed=0)
+
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"step 3: .*node2/worker: OSError.* give deadline_s="):
+        run()
+    assert run(deadline_s=5).status == "ok"
