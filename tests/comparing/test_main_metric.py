@@ -282,3 +282,12 @@ def test_figure_that_does_not_fit_leaves_the_old_one(tmp_path, monkeypatch):
     with pytest.raises(OSError, match=r"No space left on device: '.*new/curves.pdf'"):
         comparison.plot(file, title="other")
     assert file.read_bytes() == before and before.startswith(b"%PDF")
+
+
+def test_a_summary_does_not_replace_a_main_metric_that_has_no_value(tmp_path):
+    model = TorchModel(
+        torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10)), metrics={"odd": lambda *_: np.nan}
+    )
+    app = fedavg.app(model, "digits", clients=2, rounds=2, main_metric="min odd")
+    summary = json.loads((rc.run_sync(app, run_dir=tmp_path).run_dir / "summary.json").read_text())
+    assert (summary["main_metric"], summary["main_value"]) == ("odd", None)

@@ -127,3 +127,39 @@ def test_result_files_with_one_name_and_other_settings_are_not_averaged(tmp_path
     write(2, 0.3)
     with pytest.raises(DataError, match="several comparisons"):
         Comparison.load(tmp_path)
+
+
+def diverge(finished, after):
+    points = [p if n < after else msgspec.structs.replace(p, loss=None) for n, p in enumerate(finished.points)]
+    return msgspec.structs.replace(finished, points=points)
+
+
+def test_the_best_of_a_sweep_with_unequal_seeds_gets_a_warning(caplog):
+    SWEEP.best()
+    assert "seeds" not in caplog.text
+    Comparison(SWEEP.runs[:3]).best()
+    assert "'a lr=0.3' has no run with seed 1" in caplog.text
+
+
+@pytest.mark.parametrize("after", [0, 1])
+def test_a_seed_without_a_value_is_not_dropped_from_a_mean(after):
+    runs = [run("a", 0, [0.5, 0.9]), run("a", 1, [0.3, 0.7]), diverge(run("a", 2, [0.1, 0.2]), after)]
+    comparison = Comparison(runs).with_main_metric("loss")
+    [row] = comparison.summary()
+    assert row["loss"] is None and row["spread"] is None
+    assert comparison.curve("a") == [(100, pytest.approx(0.7))][:after]
+
+
+def test_figures_name_the_seeds_that_they_lack():
+    pytest.importorskip("matplotlib")
+    lost = ComparedRun(name="$c$", contender="c", seed=0, error="diverged")
+    runs = [run("a", 0, [0.5, 0.9]), diverge(run("a", 1, [0.1, 0.2]), 1), *SWEEP.runs[4:], lost]
+    comparison = Comparison(runs).with_main_metric("loss", target=0.3)
+    curves, summary = comparison.plot(), comparison.plot_summary()
+    names = ["a (1 without final loss)", "b (1 failed)"]
+    assert [text.get_text() for text in curves.axes[-1].get_legend().get_texts()] == names
+    assert [text.get_text() for text in summary.axes[0].get_yticklabels()] == names
+    for figure in curves, summary:
+        assert "all runs failed: $c$" in figure.get_supxlabel()
+    fills = [line.get_markerfacecolor() for axes in summary.axes[:2] for line in axes.lines if line.get_marker() == "o"]
+    assert fills == ["white"] * 4

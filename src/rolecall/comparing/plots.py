@@ -60,7 +60,7 @@ def plot_curves(
     title: str | None,
 ) -> Figure:
     """Draw a panel for each x axis. Many curves are split into rows, each with the others in grey behind its own."""
-    by_name = _finished_runs(all_runs)
+    by_name = _label_runs(all_runs, metric)
     rows = [list(names) for names in np.array_split(list(by_name), math.ceil(len(by_name) / len(_COLOURS)))]
     legend_width = 0.9 + 0.075 * max(map(len, by_name))
     figure = _new_figure(path, 3.5 * len(over) + legend_width, 0.9 + 2.5 * len(rows))
@@ -91,7 +91,7 @@ def plot_curves(
     notes = [f"line: mean of {seeds} seeds", *([_BANDS[spread]] if spread else [])] if seeds != "1" else ["one seed"]
     notes += ["grey: the curves of the other rows"] if len(rows) > 1 else []
     notes += [f"dashed level: target {target:g}"] if target is not None else []
-    return _finish(figure, path, title, notes)
+    return _finish(figure, path, title, notes + _note_failed(all_runs))
 
 
 def _draw_panel(axes: Axes, curves: Mapping[str, tuple[Any, Any]], names: Sequence[str], spread: Spread) -> None:
@@ -124,19 +124,20 @@ def plot_summary(
     all_runs: RunsByName, path: str | Path | None, *, metric: str, target: float | None, title: str | None
 ) -> Figure:
     """Draw a row for each name, with a dot for the mean of each measure and a bar over the range of the seeds."""
-    by_name = _finished_runs(all_runs)
+    by_name = _label_runs(all_runs, metric)
     figure = _new_figure(path, 9.0 + 0.075 * max(map(len, by_name)), 1.5 + 0.23 * len(by_name))
-    panels = figure.subplots(1, 4, sharey=True)
+    panels, is_hollow = figure.subplots(1, 4, sharey=True), False
     for axes, key in zip(panels, (metric, "time_s", "bytes", "messages"), strict=True):
         label, unit = _AXES.get(key, (f"final test {metric}", 1.0))
         is_to_target = target is not None and key != metric
         for row, runs in enumerate(by_name.values()):
-            points = [run.reach(target or 0) if is_to_target else run.points[-1] for run in runs]
+            points = [run.reach(target or 0) if is_to_target else run.points[-1] for run in runs if run.points]
             values = [value / unit for point in points if point and (value := point.as_dict().get(key)) is not None]
             if row % 2:
                 axes.axhspan(row - 0.5, row + 0.5, color="0.95", linewidth=0, zorder=0)
             if values:
                 fill = _COLOURS[0] if len(values) == len(runs) else "white"
+                is_hollow |= len(values) < len(runs)
                 axes.plot([min(values), max(values)], [row, row], color=_COLOURS[0], linewidth=1.2)
                 axes.plot(np.mean(values), row, "o", color=_COLOURS[0], markerfacecolor=fill, markersize=5)
             elif is_to_target:
@@ -155,18 +156,31 @@ def plot_summary(
     seeds = _count_seeds(by_name)
     notes = [f"dot: mean of {seeds} seeds", "bar: lowest to highest seed"] if seeds != "1" else ["one seed"]
     notes += ["hollow: only the seeds that reached the target"] if target is not None and seeds != "1" else []
-    return _finish(figure, path, title, notes)
+    notes += ["hollow: some seeds have no value"] if target is None and is_hollow else []
+    return _finish(figure, path, title, notes + _note_failed(all_runs))
 
 
-def _finished_runs(all_runs: RunsByName) -> dict[str, list[ComparedRun]]:
-    found = {name: [run for run in runs if run.points] for name, runs in all_runs.items()}
-    if not any(found.values()):
+def _label_runs(all_runs: RunsByName, metric: str) -> RunsByName:
+    """Return the runs of each name that has a finished one, by a label that counts the seeds which its means lack."""
+    found = {}
+    for name, runs in all_runs.items():
+        if finals := [run.points[-1].scores.get(metric) for run in runs if run.points]:
+            counts = {"failed": len(runs) - len(finals), f"without final {metric}": finals.count(None)}
+            lacks = ", ".join(f"{count} {why}" for why, count in counts.items() if count)
+            found[mark_unprotected(name, ", ".join(runs[0].unprotected)) + (lacks and f" ({lacks})")] = runs
+    if not found:
         raise CallerError("Comparison.plot: no run has finished, so there is nothing to plot.")
-    return {mark_unprotected(name, ", ".join(runs[0].unprotected)): runs for name, runs in found.items() if runs}
+    return found
+
+
+def _note_failed(all_runs: RunsByName) -> list[str]:
+    names = [name for name, runs in all_runs.items() if not any(run.points for run in runs)]
+    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
+    return [f"all runs failed: {', '.join(names[:5])}{more}"] if names else []
 
 
 def _count_seeds(by_name: RunsByName) -> str:
-    counts = sorted({len(runs) for runs in by_name.values()})
+    counts = sorted({sum(bool(run.points) for run in runs) for runs in by_name.values()})
     return str(counts[0]) if len(counts) == 1 else f"{counts[0]} to {counts[-1]}"
 
 
@@ -200,7 +214,7 @@ def _finish(figure: Figure, path: str | Path | None, title: str | None, notes: S
 
     if title:
         figure.suptitle(printable(title), x=0.01, ha="left", parse_math=False, wrap=True)
-    figure.supxlabel("; ".join(notes), x=0.01, ha="left", size=8.5, color="0.3", wrap=True)
+    figure.supxlabel(printable("; ".join(notes)), x=0.01, ha="left", size=8.5, color="0.3", wrap=True, parse_math=False)
     if path is not None:
         file = Path(path) if Path(path).suffix else Path(f"{path}.{matplotlib.rcParams['savefig.format']}")
         undated = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}.get(file.suffix.lower())

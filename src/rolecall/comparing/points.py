@@ -151,6 +151,13 @@ class PointTester:
             logger.warning("compare: there is no pooled_%s: %s", name, problems[name])
         self._warned.update(problems)
         means = dict.fromkeys(numbers(scores[0]), math.nan) | mean_metrics(scores)
+        for client, score in zip(held_out, scores, strict=True):
+            # Without this client, a contender whose model diverges there would look better than the others.
+            if score.samples and score.labels != 0 and not math.isfinite(score.loss) and math.isfinite(means["loss"]):
+                means["loss"] = math.nan
+                if client not in self._warned:
+                    logger.warning("compare: the held-out loss of %s is %s, so there is no mean", client, score.loss)
+                self._warned.add(client)
         return pooled | {prefix + name: mean for name, mean in means.items()}
 
     def _test_on_sets(self, models: Sequence[Tensors], test_sets: Mapping[str, Dataset]) -> dict[str, float]:

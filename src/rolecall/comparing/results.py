@@ -146,6 +146,7 @@ class Comparison:
 
         if by not in COSTS:
             self._warn_of_stopped()
+        self._warn_of_missing_seeds()
 
         def rank(row: dict[str, Any]) -> tuple[float, ...]:
             return row["failed"], *(math.inf if row[one.name] is None else -one.score(row[one.name]) for one in order)
@@ -154,6 +155,17 @@ class Comparison:
         for row in sorted(self.summary(target), key=rank):
             winners.setdefault(row["contender"], row["name"])
         return Comparison((run for run in self.runs if winners[run.contender] == run.name), target)
+
+    def _warn_of_missing_seeds(self) -> None:
+        """Warn of a sweep that has ended early: the run that is missing may be the one that diverged."""
+        seeds: dict[str, set[int]] = {}
+        for run in self.runs:
+            seeds.setdefault(run.contender, set()).add(run.seed)
+        for name, runs in self.by_name().items():
+            if missing := seeds[runs[0].contender] - {run.seed for run in runs}:
+                text = "Comparison.best: %r has no run with seed %d, so means over other seeds are compared. %s."
+                logging.getLogger(__name__).warning(text, name, min(missing), "Repeat it with keep_going=True")
+                return
 
     def _warn_of_stopped(self) -> None:
         """Warn of a sweep whose runs end at the target: their last values only tell how far they overshot it."""
@@ -320,7 +332,7 @@ def _summarize(
         "runs": len(runs),
         "failed": len(all_runs) - len(runs),
         "accuracy": _mean([final.accuracy for final in finals]),
-        "spread": stdev(lasts) if len(lasts) > 1 else None,
+        "spread": stdev(lasts) if len(lasts) == len(finals) > 1 else None,
         "best": _mean(peaks),
         **{key: _mean([getattr(final, key) for final in finals]) for key in ("loss", *COSTS)},
         "wall_s": _mean([run.wall_s for run in runs]),

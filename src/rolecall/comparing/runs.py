@@ -67,10 +67,11 @@ def align_seeds(
     """Return common x values, and a row of interpolated y values for each run; nothing is extrapolated.
 
     Curves that have no range in common, such as single points, are reduced to their last points at the mean x.
+    There are no values if a run that has not failed has none, as after it has diverged.
     """
     pairs = ([(getattr(point, over), point.scores.get(metric)) for point in run.points] for run in runs)
     curves = [np.array(known, float) for each in pairs if (known := [pair for pair in each if None not in pair])]
-    if not curves:
+    if not curves or len(curves) < sum(bool(run.points) for run in runs):
         return np.empty(0), np.empty((0, 0))
     if len(curves) == 1:
         return curves[0][:, 0], curves[0][None, :, 1]

@@ -33,6 +33,9 @@ Logged as False with scores that do not rank the run's rounds, and are therefore
 HELD_OUT: Final = ("held_out_samples", "held_out_labels")
 """Logged by a peer with its `client_` scores, as their weights in the mean over peers; see `Score.labels`."""
 
+TESTED_SAMPLES: Final = "tested_samples"
+"""The held-out samples behind a round's means; logged by a server, or by the peer that decides on early stopping."""
+
 NO_PROGRESS: Final = "no_progress"
 """Logged, with the reason, at the end of a peer's routine that has never mixed its model."""
 

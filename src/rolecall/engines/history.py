@@ -19,7 +19,7 @@ from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.errors import CallerError, list_some, nearest
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.records import Metric, Record, RoleFailure
-from rolecall.core.scores import SCORED_METRICS, average_metric, group_of, rank_group, suggest_metric
+from rolecall.core.scores import SCORED_METRICS, TESTED_SAMPLES, average_metric, group_of, rank_group, suggest_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
 from rolecall.engines.node.models import own_model
@@ -243,6 +243,8 @@ def history_of(
             hashed.update(f"{role}={digest};".encode())
     if result.status != "failed" and result.best is None and metrics and (named := read_main_metric(app)) is not None:
         _warn_of_unused(named.name, metrics, has_model=result.final is not None)
+    if result.best_round is not None:
+        _warn_of_other_testers(app, metrics, result.best_round)
     preprocessing = None
     if (fitted := result.preprocessing) is not None:
         from rolecall.learn.data.site_tables import parse_fitted
@@ -303,6 +305,23 @@ def _warn_of_unused(name: str, metrics: Sequence[Metric], *, has_model: bool) ->
     elif has_model:
         text = "main_metric: there is no best model. The role that holds the model must log a finite %r with `round`."
         logger.warning(text, name)
+
+
+def _warn_of_other_testers(app: App, metrics: Sequence[Metric], best: int) -> None:
+    """Warn if the clients' scores have chosen the best round, and the fullest or the last test had other clients."""
+    counts = {m.values.get("round"): count for m in metrics if isinstance(count := m.values.get(TESTED_SAMPLES), int)}
+    if best not in counts:
+        return
+    logged = {name for metric in metrics if metric.values.get("round") == best for name in metric.values}
+    name = find_metric_name(app) or next((name for name in SCORED_METRICS if name in logged), "")
+    for other in max(counts, key=counts.__getitem__), next(reversed(counts)):
+        if name.startswith(("client_", "personal_", "pooled_")) and abs(counts[other] / counts[best] - 1) > 0.02:
+            logger.warning(
+                "the best model and early stopping may be wrong: round %d was tested on %d held-out samples, and round "
+                "%s on %d. Absent clients change %s; compare rounds with equal tested_samples.",
+                best, counts[best], other, counts[other], name,
+            )  # fmt: skip
+            return
 
 
 def _with_fitted(app: App, fitted: str) -> App:

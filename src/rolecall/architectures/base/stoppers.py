@@ -18,7 +18,7 @@ from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.architectures.base.training.testers import PeriodicTests
 from rolecall.core.notices import warn_once
 from rolecall.core.records import Loggable
-from rolecall.core.scores import average_metric
+from rolecall.core.scores import HELD_OUT, TESTED_SAMPLES, average_metric
 from rolecall.core.tensors import Tensors
 from rolecall.learn import EarlyStopping
 from rolecall.learn.metrics import as_number
@@ -60,7 +60,7 @@ class _Stopper(rc.Extension, Tolerant):
     def _values_of(self, round: int) -> Mapping[str, float]:
         return self._logged[1] if self._logged[0] == round else {}
 
-    def _judge(self, round: int, values: Mapping[str, float], interval: int | None) -> None:
+    def _judge(self, round: int, values: Mapping[str, float], interval: int | None, **more: int) -> None:
         """Count a tested round, and log its score, by which the best model is chosen too."""
         stopping = self._role_state.stopping
         metric, score = self.early_stopping.score(values) or (None, math.nan)
@@ -75,7 +75,7 @@ class _Stopper(rc.Extension, Tolerant):
                 self.log(round=round, stopped_early=True)
                 text = "stopping early after round %d: %s has not improved since round %d"
                 self.logger.info(text, round, stopping.metric, stopping.best_round)
-        self.log(round=round, stopping_score=score if metric == stopping.metric else math.nan)
+        self.log(round=round, stopping_score=score if metric == stopping.metric else math.nan, **more)
 
     def _count_test(
         self, before: StoppingState | None, round: int, values: Mapping[str, float], is_extra: bool
@@ -209,8 +209,12 @@ class PeerEarlyStopper(_Stopper, Replica):
             self.log(round=round, stopping_score=math.nan)
             return True  # the first nodes to arrive may be better than the mean will be for long
         values = _mean_values([status.values for status in statuses])
-        is_result = getattr(self, "holds_run_model", False)
-        self._judge(round, {**values, **self._tested[1]} if is_result else values, self.test_every)
+        if getattr(self, "holds_run_model", False):
+            self._judge(round, {**values, **self._tested[1]}, self.test_every)
+        else:
+            metric = (self.early_stopping.score(values) or ("",))[0]
+            samples = int(sum(one.values.get(HELD_OUT[0], 0) for one in statuses if metric in one.values))
+            self._judge(round, values, self.test_every, **({TESTED_SAMPLES: samples} if samples else {}))
         return True
 
 

@@ -20,7 +20,7 @@ from rolecall.architectures.base.training.trainers import GradientTrainer, Local
 from rolecall.core.errors import CallerError, ConfigError, DeadlineExceeded
 from rolecall.core.groups import Within
 from rolecall.core.options import check_values
-from rolecall.core.scores import HELD_OUT, add_prefixed
+from rolecall.core.scores import HELD_OUT, TESTED_SAMPLES, add_prefixed
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
@@ -173,7 +173,8 @@ class ClientTester(PeriodicTests):
             scores, failures = await self._collect_scores(testers, round, params)
         failures += len(unready)
         if scores:
-            self.log_means(round, "client", scores, **await self._pool(scores, round), test_failures=failures)
+            counts = {"test_failures": failures, TESTED_SAMPLES: sum(score.samples for score in scores)}
+            self.log_means(round, "client", scores, **await self._pool(scores, round), **counts)
         elif failures:
             self.log(round=round, test_failures=failures)
         elif testers and not is_masked and not isinstance(self, Tester):  # a secure sum gives its own reason
