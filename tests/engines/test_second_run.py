@@ -167,7 +167,8 @@ def test_a_run_gets_its_own_partition_while_another_is_active(engine):
     class Background(rc.Role):
         async def main(self):
             for _ in range(2):
-                found.append(await self.compute(lambda: count_samples("digits", engine, partition=split)[0]))
+                counts = await self.compute(lambda: count_samples("digits", engine, partition=split))
+                found.append(counts[0])
 
     rc.run_sync(rc.App(name="outer", nodes={"a": rc.NodeSpec()}, roles={"a": {"other": rc.RoleSpec(Background)}}))
     assert found == [100, 400]

@@ -341,7 +341,7 @@ class StepCoordinator(Tolerant):
                 progress = await self._ask_progress()
                 formation.may_change = bool(progress) and all(one.tolerates_losses for one in progress.values())
                 if not formation.may_change:
-                    hint = "To continue without a worker, give deadline_s= or a policy such as on_failure='restart'"
+                    hint = "If only some workers fail, give deadline_s= or on_failure= to continue without them"
                     where, counts = f"{self.id}: step {self.state.round + 1}", (missed.needed, missed.answered)
                     raise rc.errors.QuorumMissed(where, *counts, missed.failures, hint=hint) from missed.__cause__
             await self._recover(missed)

@@ -351,12 +351,13 @@ class QuorumMissed(RolecallError):
         answered: int,
         failures: Mapping[Any, BaseException],
         *,
-        hint: str = "To accept fewer, use `group.within(quorum=...)`",
+        hint: str | None = None,
     ) -> None:
         reasons = _reasons(failures) or "The group has too few members"
-        fewer_would_do = answered > 0 or not failures
+        if hint is None:
+            hint = "To accept fewer, use `group.within(quorum=...)`" if answered > 0 or not failures else ""
         problem = f"{channel}: {answered} of the {needed} required replies arrived. {reasons}"
-        super().__init__(_sentence(problem, hint if fewer_would_do else ""))
+        super().__init__(_sentence(problem, hint))
         self.needed, self.answered = needed, answered
         self._failures = dict(failures)
 

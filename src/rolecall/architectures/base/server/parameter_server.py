@@ -386,7 +386,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         earlier = {who: RolecallError(one.why) for who, one in self.progress.excluded.items() if who not in self.clocks}
         where = f"{self.id}: round {self.state.round + 1}"
         cause = next(iter((latest or {}).values()), None)
-        hint = "If only some workers fail, lower quorum to continue without them"
+        hint = "If only some workers fail, lower quorum to continue without them" if self.clocks else ""
         raise QuorumMissed(where, needed, len(self.clocks), {**earlier, **(latest or {})}, hint=hint) from cause
 
 
