@@ -279,8 +279,9 @@ class Conductor:
                 if self._checkpointer is not None:
                     await self._checkpointer.finish()
                 await self._keep(with_failed=False)
-            except RolecallError:  # raised by the next attempt, outside of the task group
-                return False
+            except RolecallError:
+                if count == self.supervisor.awaited_count:  # else it may be of a node that is already returning
+                    return False  # the next attempt raises it, outside of the task group
             if count == self.supervisor.awaited_count:
                 return True
 

@@ -45,8 +45,12 @@ class FinalStates:
         nodes: dict[RoleId, str] = {}
         private: set[RoleId] = set()
         summaries, failures = await self._call(Agent.summarize_states, with_failed)
+        # A role that is being restarted may still have its initial state.
+        unrestored = () if with_failed else self._run.unrestored.union(self._run.recovering)
         for node, states in summaries.items():
             for role, state in states.items():
+                if role in unrestored:
+                    continue
                 result.digests[role] = state.digests
                 if not state.has_state:
                     continue

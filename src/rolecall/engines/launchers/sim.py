@@ -414,12 +414,14 @@ class ConductedWorld(WorldEngine):
         address = self.world.node(conductor.home).address
 
         async def join() -> None:
-            try:
-                await links.dial_patiently(conductor.home, address)
-            except RolecallError:
-                if node.incarnation == 1:
-                    raise
-                node.runtime.closing.set()  # it is still cut off, and may be restarted again
+            while not self.over.is_set():
+                try:
+                    return await links.dial_patiently(conductor.home, address)
+                except RolecallError:
+                    if node.incarnation == 1:
+                        raise
+                await anyio.sleep(1)  # it is still cut off, and keeps trying as a standing node does
+            node.runtime.closing.set()
 
         node.runtime.spawn(join, f"{node.name} joins")
 
