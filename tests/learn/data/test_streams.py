@@ -96,3 +96,23 @@ def test_one_that_ends_too_early_or_never_is_named(monkeypatch: pytest.MonkeyPat
     endless = type("Endless", (torch.utils.data.IterableDataset,), {"__iter__": lambda self: count()})()
     with pytest.raises(CallerError, match=r"'Endless': it has more than 1,000 samples, or no end\. Give it `__len__`"):
         dataset_of(endless)
+
+
+@pytest.mark.parametrize("samples", [48, 600])
+@pytest.mark.parametrize("length", [{"epochs": 3}, {"steps": 6}])
+def test_each_epoch_gets_new_augmentations(samples, length):
+    seen = []
+
+    class Noisy(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return ((torch.rand(4), 0) for _ in range(samples))
+
+    def record(module, inputs):
+        if len(inputs[0]) == samples // 2:
+            seen.extend(map(tuple, inputs[0].tolist()))
+
+    net = linear()
+    net.register_forward_pre_hook(record)
+    model = TorchModel(net)
+    model.fit(model.parameters(), dataset_of(Noisy()), batch_size=samples // 2, **length)
+    assert len(set(seen)) == len(seen) == 3 * samples

@@ -52,14 +52,18 @@ class SampleStream:
         """Return a function that gives samples by their numbers.
 
         Each call reads on where the last one ended. For samples that are no longer in memory, it reads from the start.
+        So it does when a short stream begins its next epoch, whose random transforms must be applied anew.
         """
-        rows, held, first = self._rows(), list[Any](), 0
+        rows, held, first, served = self._rows(), list[Any](), 0, set[int]()
 
         def fetch(numbers: Sequence[int]) -> list[Any]:
             nonlocal rows, held, first
             least, most = min(numbers), max(numbers)
-            if least < first:
+            if least < first or (first == 0 and not served.isdisjoint(numbers)):
                 rows, held, first = self._rows(), [], 0
+                served.clear()
+            if first == 0:
+                served.update(numbers)
             while first + len(held) <= most:
                 held.append(next(rows))
                 if len(held) > 2 * WINDOW and first < least:
