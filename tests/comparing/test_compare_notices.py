@@ -20,6 +20,7 @@ from rolecall.comparing.workload import Workload
 from rolecall.errors import ConfigError
 from rolecall.learn import LogisticRegression
 from rolecall.learn.data.loading import forget
+from rolecall.learn.privacy import CentralDP
 
 compare = partial(rc.compare, model=LogisticRegression, data="digits", seeds=1, clients=2, points=1, rounds=2)
 
@@ -85,3 +86,9 @@ def test_results_are_reused_only_for_the_same_data(monkeypatch, tmp_path):
         return key
 
     assert find_key("first", 0) == find_key("copy", 0) != find_key("other", 1)
+
+
+@pytest.mark.parametrize(("noise_seed", "seeds", "warns"), [(1, 2, True), (1, 1, False), (None, 2, False)])
+def test_seeds_that_share_their_noise_get_a_warning(noise_seed, seeds, warns, caplog):
+    compare([fedavg.app], seeds=seeds, privacy=CentralDP(1.0, clip=1.0, noise_seed=noise_seed))
+    assert caplog.text.count("all seeds get the same noise") == warns

@@ -24,6 +24,7 @@ from rolecall.comparing.measuring import (
     build_element,
     calibrates_noise,
     find_held_out,
+    has_noise_seed,
     has_personal_clients,
     has_test_data,
     hold_out_everywhere,
@@ -219,7 +220,7 @@ def check_plan(
     if len(variants) * len(seeds) > RUNS_MAX:
         problem = f"this comparison needs at least {len(variants) * len(seeds):,} runs"
         raise ConfigError("compare", problem, hint=f"At most {RUNS_MAX:,} are allowed; use fewer seeds or values")
-    personal, named = [], set[str]()
+    personal, named, shares_noise = [], set[str](), False
     for variant in variants:
         try:
             validate(app := build(variant))
@@ -229,6 +230,7 @@ def check_plan(
                 raise ConfigError("privacy", problem, hint=hint)
             if (text := app.main_metric if main_metric is None else main_metric) is not None:
                 named.add(text)
+            shares_noise = shares_noise or (len(seeds) > 1 and has_noise_seed(app))
             personal += [variant.contender.name] if has_personal_clients(app) else []
         except ConfigError as error:
             error.add_note(f"In the run {variant.label!r}. Use options= or --set NAME:KEY=VALUE for one contender.")
@@ -236,6 +238,8 @@ def check_plan(
     if len(named := {str(MainMetric.parse(text)) for text in named}) > 1:
         problem = f"the contenders name different ones: {', '.join(sorted(named))}"
         raise ConfigError("main_metric", problem, hint="Give the comparison one with main_metric= or --main-metric")
+    if shares_noise:
+        logger.warning("compare: with noise_seed, all seeds get the same noise, so their spread is too small. Omit it.")
     if personal and has_test:
         problem = f"{personal[0]} has personal models, which are compared on each client's held-out data"
         raise ConfigError("test", problem, hint="Remove test=; clients without held-out data hold out a fifth")

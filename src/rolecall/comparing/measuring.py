@@ -113,6 +113,11 @@ def calibrates_noise(app: App) -> bool:
     return getattr(build_element(_list_hostings(app), "privacy", app.seed or 0), "noise_multiplier", 0) is None
 
 
+def has_noise_seed(app: App) -> bool:
+    """Return whether the noise of an expanded application is the same for every seed."""
+    return getattr(build_element(_list_hostings(app), "privacy", app.seed or 0), "noise_seed", None) is not None
+
+
 def _is_ready_made(source: ElementSource) -> bool:
     return is_packaged(source.make) and source.initialize is None and "local" not in source.options
 
