@@ -28,7 +28,8 @@ class NarrowTrainer(fedavg.Trainer):
     """Trains and tests the part of the global model that its own model has room for."""
 
     def narrow(self, params: rc.Tensors) -> rc.Tensors:
-        return rc.Tensors({name: params[name][corner(own)] for name, own in self.model.parameters().items()})
+        own = self.model.parameters()
+        return own.replace(rc.Tensors({name: params[name][corner(own[name])] for name in own}))
 
     def personal(self, params: rc.Tensors) -> rc.Tensors:
         return super().personal(self.narrow(params))
@@ -50,7 +51,7 @@ class CornerAggregator(fedavg.Aggregator):
                 total[corner(update.params[name])] += update.samples * update.params[name]
                 samples[corner(update.params[name])] += update.samples
             merged[name] = np.where(samples > 0, total / np.maximum(samples, 1), before).astype(before.dtype)
-        return rc.Tensors(merged)
+        return params.replace(rc.Tensors(merged))  # which keeps buffers marked as such
 
 
 def build(rounds: int = 20) -> rc.App:

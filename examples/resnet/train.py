@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from typing import Literal
 
 import torch
 from torch import nn
@@ -46,10 +47,10 @@ class ResNet18(nn.Sequential):
 
 
 class Clothes(Dataset[tuple[torch.Tensor, int]]):
-    """Images of Fashion-MNIST; training images are randomly shifted and flipped each time they are read."""
+    """Images of Fashion-MNIST; if `augmented`, they are randomly shifted and flipped each time they are read."""
 
-    def __init__(self, images: range, augmented: bool = False) -> None:
-        found = load("fashion-mnist", "train" if augmented else "test").subset(images)
+    def __init__(self, split: Literal["train", "test"], images: range, augmented: bool = False) -> None:
+        found = load("fashion-mnist", split).subset(images)
         self.images, self.labels, self.augmented = torch.tensor(found.x) / 255, found.y, augmented
 
     def __len__(self) -> int:
@@ -67,9 +68,9 @@ class Clothes(Dataset[tuple[torch.Tensor, int]]):
 def application(clients: int = 4, images: int = 500, rounds: int = 5) -> rc.App:
     """Return the application; `images` is the number of images per client."""
     shares = [range(client * images, (client + 1) * images) for client in range(clients)]
-    loaders = [DataLoader(Clothes(share, augmented=True), shuffle=True) for share in shares]
+    loaders = [DataLoader(Clothes("train", share, augmented=True), shuffle=True) for share in shares]
     model = TorchModel(ResNet18, momentum=0.9, weight_decay=5e-4)
-    return fedavg.app(model, loaders, test=Clothes(range(500)), rounds=rounds, batch_size=25, lr=0.02)
+    return fedavg.app(model, loaders, test=Clothes("test", range(500)), rounds=rounds, batch_size=25, lr=0.02)
 
 
 if __name__ == "__main__":

@@ -44,6 +44,7 @@ class Party(rc.Role):
 
     @rc.service
     async def embed(self, split: str, samples: list[int]) -> Values:
+        self.layer.train(split == "train")
         self.embedding = self.layer(self.columns[split][samples]).relu()
         return np.asarray(self.embedding.detach())
 
@@ -83,6 +84,7 @@ class LabelHolder(rc.Role):
     async def classify(self, split: str, samples: list[int]) -> tuple[dict[rc.RoleId, torch.Tensor], torch.Tensor]:
         replies = await self.parties.call(Party.embed, split, samples)
         embeddings = {who: torch.tensor(replies[who], requires_grad=True) for who in self.parties}
+        self.head.train(split == "train")
         return embeddings, self.head(torch.cat(list(embeddings.values()), dim=1))
 
 

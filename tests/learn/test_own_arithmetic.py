@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import etree, fedavg
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, TorchModel, partition, weighted_mean
 
@@ -117,3 +117,23 @@ def test_each_use_of_a_group_call_gets_its_own_answers():
     related = {"here": {"members": ["here/first", "here/second"]}}
     app = rc.App(name="test", nodes={"here": rc.NodeSpec()}, roles=roles, relationships=related)
     assert rc.run_sync(app, engine="sim").last("uses") == 5
+
+
+@pytest.mark.parametrize("uses_mean", [False, True])
+@pytest.mark.parametrize(
+    ("module", "role", "base"),
+    [
+        (fedavg, "aggregator", fedavg.Aggregator),
+        (fedavg, "coordinator", fedavg.Coordinator),
+        (etree, "aggregator", etree.Cluster),
+    ],
+)
+def test_an_override_that_rounds_a_mask_away_is_reported(module, role, base, uses_mean, caplog):
+    class HalfStep(base):
+        async def merged(self, updates, params):
+            merged = await super().merged(updates, params)
+            return rc.Tensors.mean([params, merged]) if uses_mean else (params + merged) / 2
+
+    app = module.app(Masked, "digits", rounds=1, **{role: HalfStep})
+    assert rc.run_sync(app, engine="sim", seed=1).final["mask"].all() == uses_mean
+    assert ("HalfStep.merged changes 'mask'" in caplog.text) != uses_mean

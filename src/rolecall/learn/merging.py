@@ -291,18 +291,17 @@ def apply_rule(rule: Rule, updates: Sequence[Update]) -> Tensors:
     models = [update.params for update in updates]
     result = _require_finite(rule, call_part(rule, _OWN_GENERATOR, rule, updates), models)
     if not is_packaged(rule):
-        _warn_of_changed_constants(rule, result, models)
+        warn_of_changed_constants(getattr(rule, "__name__", type(rule).__name__), result, models)
     return result
 
 
-def _warn_of_changed_constants(rule: Rule, result: Tensors, models: Sequence[Tensors]) -> None:
+def warn_of_changed_constants(who: str, result: Tensors, models: Sequence[Tensors]) -> None:
     """Warn if a rule changes a mask or indices. They cannot be restored: a rule that prunes does so on purpose."""
     for name in (entry.name for entry in result.spec if "float" not in entry.dtype):
         if name.endswith("num_batches_tracked") or not models or not all(name in model for model in models):
             continue
         first = models[0][name]
         if not np.array_equal(result[name], first) and all(np.array_equal(each[name], first) for each in models):
-            who = getattr(rule, "__name__", type(rule).__name__)
             cure = "Sums and products round integers and booleans; if that is the cause, average with Tensors.mean"
             warn_once(f"{who} changes {name!r}, which is equal in all updates. {cure}.", key=f"constants of {who}")
 

@@ -15,7 +15,7 @@ from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.host import merging, resume_optimizer
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
-from rolecall.architectures.base.tolerance import UPDATE_HOOKS, choose_rule
+from rolecall.architectures.base.tolerance import UPDATE_HOOKS, choose_rule, has_own_hook
 from rolecall.architectures.base.training.trainers import Learner
 from rolecall.architectures.base.transforming import (
     Transforming,
@@ -24,11 +24,19 @@ from rolecall.architectures.base.transforming import (
     transform_result,
 )
 from rolecall.core.annotations import members_of
+from rolecall.core.declarations import name_without_extensions
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.elements import Element
 from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
-from rolecall.learn.merging import InvalidUpdate, Weighting, apply_rule, step_trained, update_fault
+from rolecall.learn.merging import (
+    InvalidUpdate,
+    Weighting,
+    apply_rule,
+    step_trained,
+    update_fault,
+    warn_of_changed_constants,
+)
 from rolecall.learn.metrics import mean_metrics
 from rolecall.learn.transforms import Stage
 
@@ -96,6 +104,14 @@ def _count_expected(role: UpdateAggregator | GradientStepper) -> int:
     return role._expect_children(role.state) if isinstance(role, TreeHead) else role.state.expected  # pyright: ignore[reportPrivateUsage]
 
 
+def check_own_merge(role: rc.Role, sent: Mapping[rc.RoleId, object], merged: Tensors) -> Tensors:
+    """Return the result of `merged`; warn if an override has changed a mask or indices."""
+    if has_own_hook(type(role), "merged") and isinstance(cast(object, merged), Tensors):
+        models = [each.params for each in sent.values() if isinstance(each, learn.Update)]
+        warn_of_changed_constants(f"{name_without_extensions(type(role))}.merged", merged, models)
+    return merged
+
+
 class UpdateAggregator(_Combiner):
     """Merges updates with an aggregation rule, and applies the server optimizer.
 
@@ -144,7 +160,7 @@ class CollectiveAggregator(UpdateAggregator):
     @rc.service
     async def aggregate(self, updates: dict[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Merge the updates of a round that began with `params`, in the order of `updates`."""
-        return await self.merged(updates, params)
+        return check_own_merge(self, updates, await self.merged(updates, params))
 
     @rc.service
     async def expect_updates(self, count: int) -> None:
@@ -187,7 +203,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
                 params = await self.prepare_download(params, child_round)
                 with self._skipping_empty_round(child_round):
                     updates = await self._collect_updates(params, child_round)
-                    params = await self.merged(updates, params)
+                    params = check_own_merge(self, updates, await self.merged(updates, params))
                     self._require_server_transforms()
                     require_transformed(self, "on_result", reset=True)
                     samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())

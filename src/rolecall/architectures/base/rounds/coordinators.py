@@ -22,7 +22,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.host import awaiting_return, get_work_ahead_check, warn_once
-from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator, GradientAggregator
+from rolecall.architectures.base.rounds.aggregators import CollectiveAggregator, GradientAggregator, check_own_merge
 from rolecall.architectures.base.rounds.selectors import ClientSelector
 from rolecall.architectures.base.tolerance import (
     RETURN_WAIT_S,
@@ -175,6 +175,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         with self._skipping_empty_round(round):
             sent, measured = await self._collect(self._selected, round, params)  # train > ... > on_server
             params = await self.merged(sent, params)  # combine > on_result > server optimizer
+            check_own_merge(self, sent, params)
             if measured is not None:
                 self.log_means(round, "train", measured, clients=len(measured))
         await self.after_round(round, params)  # test
