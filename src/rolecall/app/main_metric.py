@@ -18,6 +18,11 @@ def find_metric_name(app: App) -> str | None:
     """Return the name of the metric to show first: `main_metric`, or else the one that early stopping names."""
     if (named := read_main_metric(app)) is not None:
         return named.name
+    return find_stopping_metric(app)
+
+
+def find_stopping_metric(app: App) -> str | None:
+    """Return the name of the metric that early stopping names."""
     stopping = app.parameters.get("early_stopping")
     return name if isinstance(stopping, dict) and isinstance(name := stopping.get("metric"), str) else None
 

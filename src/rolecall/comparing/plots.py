@@ -155,8 +155,8 @@ def plot_summary(
     panels[0].set_ylim(len(by_name) - 0.5, -0.5)
     seeds = _count_seeds(by_name)
     notes = [f"dot: mean of {seeds} seeds", "bar: lowest to highest seed"] if seeds != "1" else ["one seed"]
-    notes += ["hollow: only the seeds that reached the target"] if target is not None and seeds != "1" else []
-    notes += ["hollow: some seeds have no value"] if target is None and is_hollow else []
+    if is_hollow:
+        notes.append(f"hollow: without the seeds that have no value{'' if target is None else ' or miss the target'}")
     return _finish(figure, path, title, notes + _note_failed(all_runs))
 
 

@@ -164,7 +164,7 @@ class Comparison:
         for name, runs in self.by_name().items():
             if missing := seeds[runs[0].contender] - {run.seed for run in runs}:
                 text = "Comparison.best: %r has no run with seed %d, so means over other seeds are compared. %s."
-                logging.getLogger(__name__).warning(text, name, min(missing), "Repeat it with keep_going=True")
+                logging.getLogger(__name__).warning(text, name, min(missing), "Complete the comparison first")
                 return
 
     def _warn_of_stopped(self) -> None:

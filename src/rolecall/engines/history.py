@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from rolecall.app import importing
-from rolecall.app.main_metric import find_metric_name, read_main_metric
+from rolecall.app.main_metric import find_metric_name, find_stopping_metric, read_main_metric
 from rolecall.app.resolution import Deployment
 from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import App, ElementSpec
@@ -313,13 +313,15 @@ def _warn_of_other_testers(app: App, metrics: Sequence[Metric], best: int) -> No
     if best not in counts:
         return
     logged = {name for metric in metrics if metric.values.get("round") == best for name in metric.values}
-    name = find_metric_name(app) or next((name for name in SCORED_METRICS if name in logged), "")
-    for other in max(counts, key=counts.__getitem__), next(reversed(counts)):
-        if name.startswith(("client_", "personal_", "pooled_")) and abs(counts[other] / counts[best] - 1) > 0.02:
+    main = find_metric_name(app) or next((name for name in SCORED_METRICS if name in logged), None)
+    ranking = filter(None, (main, find_stopping_metric(app)))
+    names = [name for name in ranking if name.startswith(("client_", "personal_", "pooled_"))]
+    for other in (max(counts, key=counts.__getitem__), next(reversed(counts))) if names else ():
+        if abs(counts[other] / counts[best] - 1) > 0.02:
             logger.warning(
-                "the best model and early stopping may be wrong: round %d was tested on %d held-out samples, and round "
-                "%s on %d. Absent clients change %s; compare rounds with equal tested_samples.",
-                best, counts[best], other, counts[other], name,
+                "%s ranks rounds with different clients, so the best round may be wrong: round %d was tested on %d "
+                "held-out samples, and round %s on %d. Compare only rounds with equal tested_samples.",
+                names[0], best, counts[best], other, counts[other],
             )  # fmt: skip
             return
 

@@ -63,6 +63,12 @@ def test_early_stopping_among_peers_counts_those_that_it_has_averaged(caplog):
     assert "tested on 600 held-out samples" in caplog.text
 
 
+def test_early_stopping_by_the_clients_gets_the_warning_beside_another_main_metric(caplog):
+    stopping = rc.learn.EarlyStopping(8, metric="client_accuracy")
+    run_and_lose(fedavg, "client4", test=make_sites()[0][1], main_metric="accuracy", early_stopping=stopping)
+    assert "client_accuracy ranks rounds with different clients" in caplog.text
+
+
 @pytest.mark.parametrize(("node", "has_test"), [(None, False), ("client4", True)])
 def test_rounds_that_are_ranked_by_the_same_data_get_no_warning(node, has_test, caplog):
     history = run_and_lose(fedavg, node, **({"test": make_sites()[0][1]} if has_test else {}))

@@ -96,5 +96,5 @@ def test_the_best_checkpoint_is_kept_if_its_model_could_not_be_written(tmp_path,
     )
     run(fedavg.app(model, "digits", clients=2, rounds=3, test_every=1), tmp_path)
     assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == 2
-    assert "that of round 2 was saved, but its models were not: No space left on device" in caplog.text
+    assert "round 2 was saved, but not its model files: No space left on device" in caplog.text
     assert "none was saved" not in caplog.text

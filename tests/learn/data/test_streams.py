@@ -116,3 +116,12 @@ def test_each_epoch_gets_new_augmentations(samples, length):
     model = TorchModel(net)
     model.fit(model.parameters(), dataset_of(Noisy()), batch_size=samples // 2, **length)
     assert len(set(seen)) == len(seen) == 3 * samples
+
+
+def test_sampling_with_replacement_reads_a_short_stream_once_an_epoch():
+    flow = Flow(100)
+    fetch = dataset_of(flow).fetcher()
+    flow.read.clear()
+    for batch in np.random.default_rng(0).integers(100, size=(20, 10)):
+        fetch(batch)
+    assert len(flow.read) == 2

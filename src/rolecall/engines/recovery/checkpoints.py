@@ -244,7 +244,7 @@ class Checkpoints:
         except OSError as error:
             if not is_saved:
                 raise DataError(last, f"cannot be written: {error.strerror or error}") from error
-            text = "checkpoints: that of round %d was saved, but its models were not: %s"
+            text = "checkpoints: round %d was saved, but not its model files: %s"
             logger.warning(text, checkpoint.round, error.strerror or error)
             self.is_model_stale = True
         else:

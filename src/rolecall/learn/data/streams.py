@@ -54,16 +54,14 @@ class SampleStream:
         Each call reads on where the last one ended. For samples that are no longer in memory, it reads from the start.
         So it does when a short stream begins its next epoch, whose random transforms must be applied anew.
         """
-        rows, held, first, served = self._rows(), list[Any](), 0, set[int]()
+        rows, held, first, served = self._rows(), list[Any](), 0, 0
 
         def fetch(numbers: Sequence[int]) -> list[Any]:
-            nonlocal rows, held, first
+            nonlocal rows, held, first, served
             least, most = min(numbers), max(numbers)
-            if least < first or (first == 0 and not served.isdisjoint(numbers)):
-                rows, held, first = self._rows(), [], 0
-                served.clear()
-            if first == 0:
-                served.update(numbers)
+            if least < first or (first == 0 and served + len(numbers) > len(self)):
+                rows, held, first, served = self._rows(), [], 0, 0
+            served += len(numbers)
             while first + len(held) <= most:
                 held.append(next(rows))
                 if len(held) > 2 * WINDOW and first < least:

@@ -178,6 +178,7 @@ class RunCache:
             self.built,
             self.baselines,
             self.closed,
+            self.values,
             self._templates,
             self._objects,
         ):
