@@ -118,10 +118,27 @@ def test_each_epoch_gets_new_augmentations(samples, length):
     assert len(set(seen)) == len(seen) == 3 * samples
 
 
-def test_sampling_with_replacement_reads_a_short_stream_once_an_epoch():
+def test_sampling_with_replacement_does_not_read_a_short_stream_for_each_batch():
     flow = Flow(100)
     fetch = dataset_of(flow).fetcher()
     flow.read.clear()
     for batch in np.random.default_rng(0).integers(100, size=(20, 10)):
         fetch(batch)
-    assert len(flow.read) == 2
+    assert len(flow.read) <= 6  # twice for each of two epochs, and twice at first
+
+
+@pytest.mark.parametrize("samples", [100, 256, 500])
+def test_rounds_that_begin_within_an_epoch_get_new_augmentations(samples):
+    seen = []
+
+    class Noisy(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return ((torch.rand(4), 0) for _ in range(samples))
+
+    def train(net, loader, context):
+        seen.extend(tuple(row) for x, _ in loader for row in x.tolist())
+        net.bias.data += 1
+
+    app = fedavg.app(TorchModel(linear, train=train), [Noisy()], test=ArrayDataset(X, Y), rounds=4, local_steps=11)
+    rc.run_sync(app, seed=0)
+    assert len(set(seen)) == len(seen) > 1_000

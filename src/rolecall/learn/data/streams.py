@@ -54,14 +54,18 @@ class SampleStream:
         Each call reads on where the last one ended. For samples that are no longer in memory, it reads from the start.
         So it does when a short stream begins its next epoch, whose random transforms must be applied anew.
         """
-        rows, held, first, served = self._rows(), list[Any](), 0, 0
+        rows, held, first = self._rows(), list[Any](), 0
+        served, rereads = set[int](), 1.0
 
         def fetch(numbers: Sequence[int]) -> list[Any]:
-            nonlocal rows, held, first, served
+            nonlocal rows, held, first, rereads
             least, most = min(numbers), max(numbers)
-            if least < first or (first == 0 and served + len(numbers) > len(self)):
-                rows, held, first, served = self._rows(), [], 0, 0
-            served += len(numbers)
+            rereads += 2 * len(numbers) / len(self)  # enough for each epoch, but not for each draw with replacement
+            if least < first or (first == 0 and rereads >= 1 and not served.isdisjoint(numbers)):
+                rows, held, first, rereads = self._rows(), [], 0, rereads - 1
+                served.clear()
+            if first == 0:
+                served.update(numbers)
             while first + len(held) <= most:
                 held.append(next(rows))
                 if len(held) > 2 * WINDOW and first < least:
