@@ -233,7 +233,8 @@ class Broken(Transform):
 
 class Killed(Transform):
     def on_server(self, change, context):
-        import os, signal
+        import os, signal, subprocess, sys
+        subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])  # it inherits the worker's pipes
         os.kill(os.getpid(), signal.SIGKILL)
 
 

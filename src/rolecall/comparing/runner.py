@@ -7,6 +7,8 @@ JSON, and saves the result in the directory. It ends with its input, or when nob
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import subprocess
 import sys
 from collections import deque
@@ -146,6 +148,7 @@ class ComparisonRunner:
             async with anyio.create_task_group() as tasks:
                 worker = _Worker(process)
                 tasks.start_soon(worker.read_errors)
+                tasks.start_soon(worker.end_orphans)
                 while missing and process.returncode is None:
                     await self._run_one(worker, missing.popleft())
                 tasks.cancel_scope.cancel()
@@ -251,6 +254,14 @@ class _Worker:
         async for text in TextReceiveStream(self._process.stderr, errors="replace"):  # type: ignore[arg-type]
             self._errors = (self._errors + text)[-_LAST_CHARACTERS:]
         self._errors_read.set()
+
+    async def end_orphans(self) -> None:
+        """If the process dies, end its children. They keep its pipes open, for which even `wait` would wait."""
+        while self._process.returncode is None:  # noqa: ASYNC110
+            await anyio.sleep(0.5)
+        if sys.platform != "win32":
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._process.pid, signal.SIGKILL)
 
     async def _read_lines(self) -> AsyncIterator[str]:
         rest = ""
