@@ -310,7 +310,7 @@ def _warn_of_unused(name: str, metrics: Sequence[Metric], *, has_model: bool) ->
 def _warn_of_other_testers(app: App, metrics: Sequence[Metric], best: int) -> None:
     """Warn if the clients' scores have chosen the best round, and the fullest or the last test had other clients."""
     counts = {m.values.get("round"): count for m in metrics if isinstance(count := m.values.get(TESTED_SAMPLES), int)}
-    if best not in counts:
+    if not counts.get(best):
         return
     logged = {name for metric in metrics if metric.values.get("round") == best for name in metric.values}
     main = find_metric_name(app) or next((name for name in SCORED_METRICS if name in logged), None)

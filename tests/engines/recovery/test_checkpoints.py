@@ -217,7 +217,7 @@ def test_final_model_is_saved_although_the_checkpoint_cannot_be_written(
     rc.run_sync(fedavg.app(LogisticRegression, "digits", clients=2, rounds=1), checkpoints=tmp_path, seed=1)
     app = fedavg.app(LogisticRegression, "digits", clients=2, rounds=2)
     history = rc.run_sync(app, checkpoints=tmp_path, resume="last", observers=[block])
-    assert "none was saved" in caplog.text
+    assert ("round 2 was saved, but not" if blocked == "best-model" else "none was saved") in caplog.text
     assert rc.Tensors.load(tmp_path / "model.safetensors") == history.final
 
 
