@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 import numpy as np
 
 from rolecall.comparing.runs import ComparedRun, align_seeds, mark_unprotected
-from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.errors import CallerError, ConfigError, list_some
 from rolecall.core.files import write_whole
 from rolecall.core.imports import require_package
 from rolecall.observe.curve import use_whole_ticks
@@ -175,8 +175,7 @@ def _label_runs(all_runs: RunsByName, metric: str) -> RunsByName:
 
 def _note_failed(all_runs: RunsByName) -> list[str]:
     names = [name for name, runs in all_runs.items() if not any(run.points for run in runs)]
-    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
-    return [f"all runs failed: {', '.join(names[:5])}{more}"] if names else []
+    return [f"all runs failed: {list_some(names, 5)}"] if names else []
 
 
 def _count_seeds(by_name: RunsByName) -> str:

@@ -491,7 +491,7 @@ class Checkpointer:
             if not isinstance(error, NodeLost):
                 raise RolecallError(f"{node}: {error}") from error
         roles = {role: found for answer in answers.values() for role, found in answer.items()}
-        if absent := sorted(self._run.unrestored.union(self._run.recovering).intersection(started_roles(self._run))):
+        if absent := sorted(self._run.list_unrestored().intersection(started_roles(self._run))):
             raise RolecallError(f"{absent[0]} has failed, and has not been restored")
         if (assigned := next((role for role in roles if role not in self._run.roles), None)) is not None:
             raise RolecallError(f"{assigned} was assigned while the application ran, and would be missing later")

@@ -46,7 +46,7 @@ class FinalStates:
         private: set[RoleId] = set()
         summaries, failures = await self._call(Agent.summarize_states, with_failed)
         # A role that is being restarted may still have its initial state.
-        unrestored = () if with_failed else self._run.unrestored.union(self._run.recovering)
+        unrestored = () if with_failed else self._run.list_unrestored()
         for node, states in summaries.items():
             for role, state in states.items():
                 if role in unrestored:

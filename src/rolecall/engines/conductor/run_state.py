@@ -439,6 +439,10 @@ class RunState:
         self._end_if_quiet()
         self.on_routine_ended()
 
+    def list_unrestored(self) -> set[RoleId]:
+        """Return the roles that have failed and are not back, whether or not their restart is still under way."""
+        return self.unrestored.union(self.recovering)
+
     def begin_recovery(self, role: RoleId, *, is_awaited: bool) -> None:
         """Note that a role is being restarted; if it `is_awaited`, the run does not end meanwhile."""
         self.recovering[role] = is_awaited
