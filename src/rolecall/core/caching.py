@@ -1,4 +1,4 @@
-"""Caches that last for one run, since they are keyed by objects that the user may change before the next."""
+"""Caches that end with a run, since the user may change their keys before the next, or with a role class."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, wraps
-from typing import Any, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -57,3 +57,32 @@ def cache_for_run(function: Callable[P, T]) -> Callable[P, T]:
 def clear_run_caches() -> None:
     """Clear the caches of code outside of nodes; called when a run begins or ends."""
     _unowned.clear()
+
+
+class ClassCache:
+    """What has been computed for a class, which keeps it as `__rolecall_cache__`."""
+
+    def __init__(self) -> None:
+        self.results: dict[tuple[object, ...], Any] = {}
+
+
+_of_other_classes: Final = ClassCache()
+
+
+def cache_in_class(function: Callable[P, T]) -> Callable[P, T]:
+    """Cache the results of a function in the role class that is its first argument.
+
+    A search may define a class in each trial, which a cache elsewhere would keep alive with all that it refers to.
+    If first calls overlap, all get the same result; a lock could deadlock with imports in the user's code.
+    """
+
+    @wraps(function)
+    def cached(*args: Any) -> Any:
+        results, key = getattr(args[0], "__rolecall_cache__", _of_other_classes).results, (function, args)
+        try:
+            return results[key]
+        except KeyError:
+            pass  # so that an error of the function is not chained to this one
+        return results.setdefault(key, cast(Any, function)(*args))
+
+    return cast("Callable[P, T]", cached)

@@ -29,6 +29,7 @@ from typing import (
 import msgspec
 
 from rolecall.core.annotations import type_name
+from rolecall.core.caching import cache_in_class
 from rolecall.core.endpoints import Endpoint, InboxEnd, StreamEndpoint, TaskEndpoint, TaskHandle
 from rolecall.core.errors import DeclarationError, nearest
 from rolecall.core.notices import warn_once
@@ -171,7 +172,6 @@ class Channel(Generic[P, T_co]):
         self.handler, self.options = handler, options
         self.name = getattr(handler, "__name__", "")
         self.__doc__ = handler.__doc__
-        self._signatures: dict[type, Signature] = {}
         self._check_handler()
 
     @property
@@ -183,20 +183,7 @@ class Channel(Generic[P, T_co]):
 
     def signature(self, owner: type) -> Signature:
         """Return what the channel takes and returns, its annotations resolved for `owner`."""
-        found = self._signatures.get(owner)
-        if found is None:
-            label = f"{type_name(owner)}.{self.name}"
-            found = self._signatures[owner] = Signature(self.handler, owner, label, self._find_overridden(owner))
-        return found
-
-    def _find_overridden(self, owner: type) -> Signature | None:
-        members = [vars(base).get(self.name) for base in owner.__mro__]
-        last = max((at for at, each in enumerate(members) if each is self), default=len(members))
-        below = next((each for each in members[last + 1 :] if isinstance(each, Channel)), None)
-        try:
-            return None if below is None else below.signature(owner)
-        except DeclarationError:  # it is never called as a channel, so it need not be valid as one
-            return None
+        return _make_signature(owner, self)
 
     def overridden(self, handler: Callable[..., Any]) -> Channel[P, T_co]:
         """Return this channel with another handler: what an undecorated override in a subclass means."""
@@ -207,6 +194,18 @@ class Channel(Generic[P, T_co]):
             raise DeclarationError(
                 self.handler.__qualname__, f"the handler of a {self.kind} must be an `async def` without `yield`"
             )
+
+
+@cache_in_class
+def _make_signature(owner: type, channel: Channel[Any, Any]) -> Signature:
+    members = [vars(base).get(channel.name) for base in owner.__mro__]
+    last = max((at for at, each in enumerate(members) if each is channel), default=len(members))
+    below = next((each for each in members[last + 1 :] if isinstance(each, Channel)), None)
+    try:
+        overridden = None if below is None else below.signature(owner)
+    except DeclarationError:  # it is never called as a channel, so it need not be valid as one
+        overridden = None
+    return Signature(channel.handler, owner, f"{type_name(owner)}.{channel.name}", overridden)
 
 
 class Service(Channel[P, T_co]):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 from contextlib import suppress
 from types import FunctionType
@@ -11,6 +10,7 @@ from typing import Any, cast
 import msgspec
 
 from rolecall.core.annotations import members_of, type_name
+from rolecall.core.caching import cache_in_class
 from rolecall.core.channels import Channel, Inbox
 from rolecall.core.elements import Element, ElementDeclaration, declared_elements
 from rolecall.core.errors import DeclarationError, is_parked, nearest
@@ -41,13 +41,7 @@ class Declarations(msgspec.Struct, frozen=True):
         return [*self.channels, *self.topics, *self.inboxes]
 
 
-# `functools.cache` gives each thread its own result when first calls overlap, as those of two nodes in one process do.
-# These results have generated classes, so all must use the first. A lock could deadlock with imports in users' code.
-_first_declarations: dict[type, Declarations] = {}
-_first_combined: dict[tuple[type[Role], ...], type[Role]] = {}
-
-
-@functools.cache
+@cache_in_class
 def declarations(cls: type) -> Declarations:
     """Return what `cls` declares.
 
@@ -69,7 +63,7 @@ def declarations(cls: type) -> Declarations:
     )
     _check_signatures(found)
     _check_handlers(found)
-    return _first_declarations.setdefault(cls, found)
+    return found
 
 
 def _marks(cls: type, name: str) -> list[Handles]:
@@ -126,7 +120,6 @@ def _check_handlers(found: Declarations) -> None:
                 )
 
 
-@functools.cache
 def combined(base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]:
     """Return a class that is `base` with the channels of the extensions.
 
@@ -139,6 +132,12 @@ def combined(base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]
     for extension in given:
         if not (isinstance(extension, type) and issubclass(extension, Role)):
             raise DeclarationError(type_name(base), f"the extension {extension!r} is not a role class")
+    return _combine(next((each for each in extensions if not is_packaged(each)), base), base, extensions)
+
+
+@cache_in_class
+def _combine(owner: type[Role], base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]:
+    """Make the combined class, which lasts as long as `owner`."""
     name = "+".join((base.__name__, *(e.__name__ for e in extensions)))
     added = {hook for extension in extensions for hook in _hooks(extension)}
     hooks = {hook: _beside(hook, base, extensions) for hook in _HOOKS if hook in added}
@@ -151,7 +150,7 @@ def combined(base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]
     except TypeError as error:
         raise DeclarationError(type_name(base), f"it cannot be combined into {name}: {error}") from error
     _warn_of_replaced_state(made, (base, *extensions))
-    return _first_combined.setdefault((base, *extensions), made)
+    return made
 
 
 def is_packaged_class(role_class: type[Role]) -> bool:

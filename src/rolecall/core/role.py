@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, TypeVa
 import msgspec
 
 from rolecall.core.annotations import members_of, remember_scope, type_name
+from rolecall.core.caching import ClassCache
 from rolecall.core.channels import Channel, ChannelOptions, Unbound, UnboundStream
 from rolecall.core.errors import DeclarationError, LifecycleError, WrongType
 from rolecall.core.ids import RoleId
@@ -124,11 +125,13 @@ class Role(Configurable, metaclass=ABCMeta):
     """
     _is_auxiliary: ClassVar[bool] = False
     """Whether the role only supports others, so that a run in which no other routine has returned is a failure."""
+    __rolecall_cache__: ClassVar[ClassCache] = ClassCache()
     _host: Host = _Unhosted()
     _check_call: Callable[[RoleId, Signature], None] | None = None
     """If a role has such a method, it sees each of its calls before it is sent, and may refuse it by raising."""
 
     def __init_subclass__(cls, **options: Any) -> None:
+        cls.__rolecall_cache__ = ClassCache()
         remember_scope(cls)
         super().__init_subclass__(**options)
         _keep_channels(cls)

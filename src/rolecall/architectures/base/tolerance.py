@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from functools import cache
 from inspect import getattr_static
 from typing import Any, Final, TypeVar, cast
 
@@ -21,6 +20,7 @@ from rolecall.architectures.base.host import (
     warn_once,
 )
 from rolecall.architectures.base.transforming import has_transforms, mark_applied, require_transformed, transform_result
+from rolecall.core.caching import cache_in_class
 from rolecall.core.channels import Unbound
 from rolecall.core.declarations import is_packaged_class
 from rolecall.core.deprecation import load_adapter
@@ -367,7 +367,7 @@ def overrides(role: rc.Role, base: type[rc.Role], names: Iterable[str]) -> bool:
     return any(getattr_static(role, name) is not getattr_static(base, name) for name in names)
 
 
-@cache
+@cache_in_class
 def has_own_hook(role_class: type[rc.Role], *names: str) -> bool:
     """Return whether a class of the user's defines one of these methods for a role."""
     return any(name in vars(base) for base in role_class.__mro__ if not is_packaged(base) for name in names)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, get_args
 
 import msgspec
 
 from rolecall.core.annotations import members_of
+from rolecall.core.caching import cache_in_class
 from rolecall.core.declarations import declarations, is_packaged_class, name_without_extensions
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
@@ -108,7 +108,7 @@ def _list_fields(saved: TypedValue) -> tuple[str, ...]:
         return ()
 
 
-@lru_cache(maxsize=64)
+@cache_in_class
 def _find_declaration(role_class: type[Role], fields: tuple[str, ...]) -> State[Any] | None:
     """Return the state that a class would declare with those optional states that were saved in `fields`."""
     now = members_of(role_class, State)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dis
 from collections.abc import Mapping
-from functools import lru_cache
 from itertools import chain
 from types import FunctionType, ModuleType
 from typing import Any, Final
@@ -12,6 +11,7 @@ from typing import Any, Final
 import numpy as np
 
 from rolecall.core.annotations import list_codes
+from rolecall.core.caching import cache_in_class
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role, State
 from rolecall.runtime.hosting.contents import SCALARS
@@ -30,14 +30,14 @@ def may_construct_late(role_class: type[Role], options: Mapping[str, Any]) -> bo
     return not written or (_are_inert(role_class) and _is_inert(list(options.values())))
 
 
-@lru_cache(maxsize=64)
+@cache_in_class
 def _list_written(role_class: type[Role]) -> tuple[Any, ...]:
     """Return the user's constructors, without those that are generated from options."""
     found = (vars(base).get(name) for base in role_class.__mro__ if not is_packaged(base) for name in CONSTRUCTORS)
     return tuple(each for each in found if each is not None and getattr(each, "generated", (None,))[0] is not each)
 
 
-@lru_cache(maxsize=64)
+@cache_in_class
 def _are_inert(role_class: type[Role]) -> bool:
     """Return whether the user's constructors name no state, no method, and nothing that may run unknown code."""
     for function in _list_written(role_class):

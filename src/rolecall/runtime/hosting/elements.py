@@ -557,13 +557,11 @@ def _find_seed(seed: int, element: str) -> int:
     return seed_for(seed, "element", element)
 
 
-@lru_cache(maxsize=64)  # thousands of clients have the same factory
-def _has_seed(make: Callable[..., Any]) -> bool:
-    return "seed" in signature_of(make).parameters
-
-
 def _takes_seed(make: Callable[..., Any]) -> bool:
+    if inspect.isfunction(make) and not (make.__dict__.keys() & {"__wrapped__", "__signature__"}):
+        code = make.__code__  # thousands of clients ask, and a cache would keep what a closure refers to
+        return "seed" in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     try:
-        return _has_seed(make) if is_packaged(make) and inspect.isfunction(make) else _has_seed.__wrapped__(make)
+        return "seed" in signature_of(make).parameters
     except (TypeError, ValueError):  # some builtins have no signature to look at
         return False

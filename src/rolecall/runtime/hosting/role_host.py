@@ -8,7 +8,7 @@ import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from contextlib import AbstractContextManager, aclosing, nullcontext
-from functools import lru_cache, partial
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ import msgspec
 import numpy as np
 
 from rolecall.core.annotations import signature_of, type_name
+from rolecall.core.caching import cache_in_class
 from rolecall.core.channels import Bound, ChannelOptions, Inbox
 from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.declarations import declarations
@@ -73,19 +74,19 @@ _NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})  # one for all
 _NO_ROLE: Final = Role()
 
 
-@lru_cache(maxsize=256)  # thousands of nodes may have the same role
+@cache_in_class  # thousands of nodes may have the same role
 def _require_names(cls: type, names: tuple[str, ...]) -> None:
     signature_of(cls).bind(**dict.fromkeys(names))
 
 
-@lru_cache(maxsize=256)
+@cache_in_class
 def _is_passive(cls: type[Role]) -> bool:
     """Return whether a class asks to be dormant, and has no code that runs without a call."""
     has_hooks = any(getattr(cls, hook) is not getattr(Role, hook) for hook in _ACTIVE_HOOKS)
     return cls.activate_on_call and not has_hooks and not declarations(cls).handlers
 
 
-@lru_cache(maxsize=256)
+@cache_in_class
 def list_kept(cls: type, declaration: str = "_kept_in_snapshots") -> tuple[str, ...]:
     """Return the attributes that a role class and its bases name in that declaration, or in `_kept_in_moves`."""
     return tuple(name for base in cls.__mro__ for name in vars(base).get(declaration, ()))

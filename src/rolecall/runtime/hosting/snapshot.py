@@ -11,13 +11,14 @@ import copy
 import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
 import numpy as np
 
 from rolecall.core.annotations import function_hints, type_name
+from rolecall.core.caching import cache_in_class
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError, DataError, DeclarationError, NotEncodable, RolecallError, summary_of
 from rolecall.core.ids import RoleId
@@ -168,7 +169,7 @@ def snapshot_type(role_class: type[Role]) -> Any:
     return RoleSnapshot[None if state is None else state.type, _extra_type(role_class)]  # type: ignore[misc]
 
 
-@lru_cache(maxsize=64)  # with a failure policy, each round asks once for every open role
+@cache_in_class  # with a failure policy, each round asks once for every open role
 def _extra_type(role_class: type[Role]) -> Any:
     try:
         return function_hints(role_class.snapshot, role_class).get("return", Any)

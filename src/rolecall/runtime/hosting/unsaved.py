@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from types import CodeType, FunctionType
 
 from msgspec import Struct
 from msgspec.structs import astuple
 
 from rolecall.core.attributes import Marks, find_changed, mark_attributes
+from rolecall.core.caching import cache_in_class
 from rolecall.core.channels import Channel
 from rolecall.core.declarations import declarations
 from rolecall.core.notices import warn_once
@@ -68,7 +68,7 @@ def warn_of_open_streams(role: Role, names: Iterable[str]) -> None:
         warn_once(f"{problem}. If the stream's own role keeps the position, a resume skips them. {cure}.")
 
 
-@lru_cache(maxsize=256)
+@cache_in_class
 def _list_unsaved(cls: type[Role]) -> dict[str, str]:
     """Return the undeclared names in the code of the user's classes, each with the name of such a class."""
     own = [base for base in cls.__mro__ if not is_packaged(base)]

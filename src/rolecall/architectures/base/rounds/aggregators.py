@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import cache, partial
+from functools import partial
 from typing import Any, ClassVar, cast
 
 import msgspec
@@ -24,6 +24,7 @@ from rolecall.architectures.base.transforming import (
     transform_result,
 )
 from rolecall.core.annotations import members_of
+from rolecall.core.caching import cache_in_class
 from rolecall.core.declarations import name_without_extensions
 from rolecall.core.deprecation import load_adapter
 from rolecall.core.elements import Element
@@ -58,7 +59,7 @@ class _WatchedElement(Element):
         return super().__get__(obj, owner)
 
 
-@cache
+@cache_in_class
 def _list_watched(role_class: type) -> frozenset[str]:
     return frozenset(members_of(role_class, _WatchedElement))
 

@@ -6,7 +6,6 @@ import math
 from abc import abstractmethod
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
-from functools import lru_cache
 from typing import ClassVar, Literal
 
 import anyio
@@ -20,6 +19,7 @@ from rolecall.architectures.base.host import merging, warn_of_lost_state
 from rolecall.architectures.base.training.local import compute_gradient, count_samples, may_keep_memory, train_locally
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.releasing import ReleasingClient
+from rolecall.core.caching import cache_in_class
 from rolecall.core.options import added_later, constructor_options
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
@@ -67,7 +67,7 @@ class Worker(rc.Role):
         return []
 
     def _check_elements(self) -> None:
-        if not self._subclasses_share_needs and _has_custom_code(self.__class__.__mro__):
+        if not self._subclasses_share_needs and _has_custom_code(self.__class__):
             return
         for need in self._list_model_needs():
             model = getattr(self, "model", None)
@@ -105,9 +105,9 @@ class Worker(rc.Role):
         await self.trained.emit(TrainingReport(round, samples, loss, seconds, self.layer))
 
 
-@lru_cache(maxsize=64)  # thousands of clients have one class
-def _has_custom_code(bases: tuple[type, ...]) -> bool:
-    return not all(is_packaged(base) or base.__module__ in ("abc", "typing") for base in bases)
+@cache_in_class  # thousands of clients have one class
+def _has_custom_code(role_class: type) -> bool:
+    return not all(is_packaged(base) or base.__module__ in ("abc", "typing") for base in role_class.__mro__)
 
 
 class Learner(Worker, ReleasingClient):
