@@ -439,6 +439,11 @@ def _prepare_watching(names: tuple[str, ...]) -> dict[str, Callable[[], object]]
     return {name: generator.mark for name, generator in _generators(names).items()}
 
 
+def mark_generators() -> list[object]:
+    """Return a value that changes whenever a shared generator is used."""
+    return [generator.mark() for generator in _generators(GENERATORS).values()]
+
+
 @cache
 def _check_before_restoring() -> None:
     """Have all watches look before a state is set: code that saves it, draws and restores it leaves no other trace."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterator
 from itertools import count
 from typing import Any
@@ -11,8 +12,9 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import allreduce, fedavg
 from rolecall.core.errors import CallerError
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, TorchModel, hold_out, shard
 from rolecall.learn.data import streams
 from rolecall.learn.data.items import dataset_of
@@ -142,3 +144,170 @@ def test_rounds_that_begin_within_an_epoch_get_new_augmentations(samples):
     app = fedavg.app(TorchModel(linear, train=train), [Noisy()], test=ArrayDataset(X, Y), rounds=4, local_steps=11)
     rc.run_sync(app, seed=0)
     assert len(set(seen)) == len(seen) > 1_000
+
+
+class Cursor(torch.utils.data.IterableDataset):
+    """Is its own iterator, so all passes share one position."""
+
+    def __iter__(self):
+        self.at = 0
+        return self
+
+    def __next__(self):
+        if self.at == len(X):
+            raise StopIteration
+        self.at += 1
+        return X[self.at - 1], Y[self.at - 1]
+
+
+class OpenFile(torch.utils.data.IterableDataset):
+    def __init__(self):
+        self.file = io.StringIO("\n".join(map(str, range(len(X)))))
+
+    def __iter__(self):
+        self.file.seek(0)
+        for line in self.file:
+            yield X[int(line)], Y[int(line)]
+
+
+@pytest.mark.parametrize("kind", [Cursor, OpenFile])
+def test_passes_that_share_a_position_may_overlap(kind):
+    whole = dataset_of(kind())
+    readers = [whole.subset(np.arange(at, 700, 2)).reader() for at in (0, 1)]
+    for batch in np.split(np.arange(350), 7):
+        for at, read in enumerate(readers):
+            assert read(batch)[0].tolist() == X[at::2][batch].tolist()
+
+
+@pytest.mark.parametrize("kind", [Cursor, OpenFile])
+def test_a_stream_with_one_position_trains_and_tests_like_a_generator(kind):
+    found, expected = (
+        rc.run_sync(fedavg.app(linear, each(), test=each(), clients=2, rounds=2), seed=1) for each in (kind, Flow)
+    )
+    assert found.final == expected.final
+    assert found.last("accuracy") == expected.last("accuracy")
+
+
+class Long(torch.utils.data.IterableDataset):
+    """Divides its samples among the workers of a loader."""
+
+    def __init__(self, noise=0):
+        self.noise, self.reads = noise, [0]
+
+    def __len__(self):
+        return 4_000
+
+    def __iter__(self):
+        worker = torch.utils.data.get_worker_info()
+        for at in range(worker.id, 4_000, worker.num_workers) if worker else range(4_000):
+            self.reads[0] += 1
+            yield torch.from_numpy(X[at % 700]) + (torch.rand(4) if self.noise else at / 4_000), Y[at % 700]
+
+
+class Counting(Long):
+    """A generator whose position is an attribute."""
+
+    def __iter__(self):
+        self.at = 0
+        while self.at < 4_000:
+            self.at += 1
+            yield torch.from_numpy(X[(self.at - 1) % 700]) + (self.at - 1) / 4_000, Y[(self.at - 1) % 700]
+
+
+def own_loop(net, loader, context):
+    optimizer = torch.optim.SGD(net.parameters(), context.lr)
+    for x, y in loader:
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(net(x), y).backward()
+        optimizer.step()
+
+
+STEPWISE = {
+    "allreduce": lambda data, **given: allreduce.app(linear, data, **given),
+    "local_steps": lambda data, **given: fedavg.app(linear, data, local_steps=1, **given),
+    "train": lambda data, **given: fedavg.app(TorchModel(linear, train=own_loop), data, local_steps=1, **given),
+}
+
+
+@pytest.mark.parametrize("engine", ["local", "sim"])
+@pytest.mark.parametrize("build", STEPWISE.values(), ids=STEPWISE)
+def test_a_round_continues_where_the_last_has_stopped_reading(build, engine):
+    data = [Long(), Long()]
+    rc.run_sync(build(data, test=ArrayDataset(X, Y), rounds=40, batch_size=100), engine=engine)
+    assert max(each.reads[0] for each in data) < 3 * 4_000  # from the start in each round, it would be 20 times
+
+
+@pytest.mark.parametrize("noise", [0, 1])
+@pytest.mark.parametrize("build", STEPWISE.values(), ids=STEPWISE)
+def test_a_resume_within_an_epoch_gives_the_same_model(build, noise, tmp_path):
+    def run(rounds, **given):
+        app = build([Long(noise), Long(noise)], test=ArrayDataset(X, Y), rounds=rounds, batch_size=200)
+        return rc.run_sync(app, seed=1, **given).final
+
+    run(9, checkpoints=tmp_path)
+    assert run(23, checkpoints=tmp_path, resume="last") == run(23)
+
+
+def test_a_test_between_two_rounds_does_not_move_the_position_of_training():
+    found, expected = (
+        rc.run_sync(STEPWISE["local_steps"]([kind(), kind()], rounds=12, test_every=4, batch_size=200), seed=1).final
+        for kind in (Counting, Long)
+    )
+    assert found == expected
+
+
+@pytest.mark.integration
+def test_the_workers_of_a_loader_read_the_same_samples():
+    def run(workers):
+        loader = torch.utils.data.DataLoader(Long(), 200, num_workers=workers)
+        return rc.run_sync(fedavg.app(TorchModel(linear, train=own_loop), [loader], rounds=1), seed=1).final
+
+    assert run(2) == run(0)
+
+
+def test_a_length_that_is_too_small_gets_a_warning(caplog):
+    MODEL.evaluate(MODEL.parameters(), dataset_of(Told()))
+    assert not caplog.messages
+    batches = type("Batches", (Flow,), {"__len__": lambda self: 22})()
+    MODEL.evaluate(MODEL.parameters(), dataset_of(batches))
+    assert "'Batches': it has more samples than its len(), 22" in caplog.text
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+def test_set_epoch_reaches_a_whole_stream(is_whole, caplog):
+    seen = []
+
+    class Epochs(torch.utils.data.IterableDataset):
+        epoch = 0
+
+        def set_epoch(self, epoch):
+            self.epoch = epoch
+
+        def __iter__(self):
+            return ((torch.full((4,), float(self.epoch)), 0) for _ in range(2_000))
+
+    def train(net, loader, context):
+        if hasattr(loader.dataset, "set_epoch"):
+            loader.dataset.set_epoch(context.round)
+        seen.extend({value for x, _ in loader for value in x.flatten().tolist()})
+        net.bias.data += 1
+
+    test = {"test": ArrayDataset(X, Y)} if is_whole else {}
+    rc.run_sync(fedavg.app(TorchModel(linear, train=train), [Epochs()], rounds=3, local_steps=20, **test))
+    assert seen == ([1, 2, 3] if is_whole else [0, 0, 0])
+    assert ("has no set_epoch" in caplog.text) != is_whole
+
+
+def test_an_empty_batch_is_read_as_no_samples():
+    assert dataset_of(Flow()).fetcher()(np.array([], np.int64)) == []  # Poisson sampling makes such batches
+
+
+@pytest.mark.parametrize("item", [lambda at: (X[at], X[at, 0]), lambda at: {"x": X[at], "label_ids": Y[at]}])
+def test_a_shuffled_stream_is_noticed_by_any_single_label(item, caplog):
+    forget_warnings()
+    random = np.random.default_rng(0)
+    shuffled = type("Shuffled", (Told,), {"__iter__": lambda self: map(item, random.permutation(700))})()
+    part = dataset_of(shuffled).subset(np.arange(100))
+    for _ in range(2):
+        part.fetcher()(np.arange(32))
+    assert "its labels differ between passes" in caplog.text

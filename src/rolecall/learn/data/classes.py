@@ -18,9 +18,9 @@ import numpy as np
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.data.access import reveal
-from rolecall.learn.data.dataset import ArrayDataset, Dataset
+from rolecall.learn.data.dataset import LABELS, ArrayDataset, Dataset
 from rolecall.learn.data.hugging import is_hugging
-from rolecall.learn.data.items import LABELS, AnyDataset, ItemDataset, dataset_of, is_of_torch
+from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of, is_of_torch
 from rolecall.learn.data.streams import SampleStream
 from rolecall.learn.data.table_alignment import TableLegend, align_table, choose_legend
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from itertools import count, islice
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -17,6 +17,8 @@ from rolecall.core.tensor_buffers import Array
 __all__ = ("ArrayDataset", "Dataset", "as_float")
 
 Indices: TypeAlias = npt.NDArray[np.int64]
+LABELS: Final = ("labels", "label", "label_ids")
+"""Names that the column of the labels may have, where items have names for their parts."""
 
 
 @runtime_checkable

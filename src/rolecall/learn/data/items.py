@@ -21,7 +21,7 @@ from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import PrivateRandom, is_packaged
 from rolecall.core.tensor_buffers import Array
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels, to_numpy
+from rolecall.learn.data.dataset import LABELS, ArrayDataset, Dataset, Indices, class_labels, to_numpy
 from rolecall.learn.data.hugging import is_hugging
 from rolecall.learn.data.streams import WINDOW, SampleStream
 
@@ -46,8 +46,6 @@ class Table(Protocol):
 
 
 T = TypeVar("T")
-LABELS: Final = ("labels", "label", "label_ids")
-"""Names that the column of the labels may have, where items have names for their parts."""
 
 _Part: TypeAlias = Literal["samples", "labels", "partition"]
 _AT_ONCE = 256

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import math
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
@@ -11,21 +12,26 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 
+from rolecall.core.caching import per_run
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.errors import CallerError
-from rolecall.core.randomness import PrivateRandom
-from rolecall.learn.data.dataset import Indices
+from rolecall.core.notices import warn_once
+from rolecall.core.randomness import PrivateRandom, mark_generators
+from rolecall.learn.data.dataset import LABELS, Indices
 
 WINDOW: Final = 256
 """How many samples in a row are shuffled among themselves; up to twice as many are in memory."""
 _MOST: Final = 10_000_000
 _END: Final = object()
 _WATCHED: Final = 32
-_first_labels: Final = WeakKeyDictionary["SampleStream", dict[int, int]]()
+_KEPT: Final = 32
+"""How many passes stay open between rounds; each holds samples, and perhaps a file."""
+_get_kept: Final = per_run(WeakKeyDictionary["SampleStream", "_Pass"])
+_latest: Final = WeakValueDictionary[int, "_Pass"]()
+"""The pass that was begun last, by the `id` of its source."""
+_measured: Final = WeakValueDictionary[int, Any]()
+_first_labels: Final = WeakKeyDictionary["SampleStream", dict[int, float]]()
 """The labels that the first samples of a part had in its first pass."""
-_reported: Final = WeakValueDictionary[int, Any]()
-
-logger = logging.getLogger(__name__)
 
 
 class SampleStream:
@@ -37,16 +43,27 @@ class SampleStream:
     def __init__(self, source: Iterable[Any], chosen: Indices | None = None) -> None:
         self.source = source
         self._chosen = np.arange(_length(source)) if chosen is None else chosen
-        self._is_part = False
+        self._total = len(self._chosen)
 
     def __len__(self) -> int:
         return len(self._chosen)
 
+    @property
+    def is_part(self) -> bool:
+        """Whether other samples of the source belong to other clients, or are held out."""
+        return len(self) < self._total
+
     def only(self, chosen: Indices) -> SampleStream:
         """Return the stream of some of these samples, by their ascending numbers here."""
         part = SampleStream(self.source, self._chosen[chosen])
-        part._is_part = self._is_part or len(part) < len(self)
+        part._total = self._total
         return part
+
+    def set_epoch(self, epoch: int) -> None:
+        """Call that method of the source, whose open passes then have the wrong order."""
+        getattr(self.source, "set_epoch")(epoch)  # noqa: B009
+        if (latest := _latest.pop(id(self.source), None)) is not None:
+            latest.is_outdated = True
 
     def opened(self) -> Callable[[Sequence[int]], list[Any]]:
         """Return a function that gives samples by their numbers.
@@ -54,61 +71,122 @@ class SampleStream:
         Each call reads on where the last one ended. For samples that are no longer in memory, it reads from the start.
         So it does when a short stream begins its next epoch, whose random transforms must be applied anew.
         """
-        rows, held, first = self._rows(), list[Any](), 0
-        served, rereads = set[int](), 1.0
+        current: _Pass | None = None
+        served, rereads = set[int](), 2.0
 
         def fetch(numbers: Sequence[int]) -> list[Any]:
-            nonlocal rows, held, first, rereads
-            least, most = min(numbers), max(numbers)
+            nonlocal current, rereads
+            if not numbers:
+                return []
+            if current is None and (kept := _get_kept().get(self)) is not None and kept.may_continue:
+                current = kept
             rereads += 2 * len(numbers) / len(self)  # enough for each epoch, but not for each draw with replacement
-            if least < first or (first == 0 and rereads >= 1 and not served.isdisjoint(numbers)):
-                rows, held, first, rereads = self._rows(), [], 0, rereads - 1
+            is_repeated = rereads >= 1 and not served.isdisjoint(numbers)
+            if current is None or not current.reaches(min(numbers)) or (current.first == 0 and is_repeated):
+                current, rereads = _Pass(self.source, self._chosen, self._total), rereads - 1
                 served.clear()
-            if first == 0:
+            if current.first == 0:
                 served.update(numbers)
-            while first + len(held) <= most:
-                held.append(next(rows))
-                if len(held) > 2 * WINDOW and first < least:
-                    forgotten = min(WINDOW, least - first)
-                    held, first = held[forgotten:], first + forgotten
-            return [held[number - first] for number in numbers]
+            rows = current.read(numbers)
+            self._watch_order(numbers, rows)
+            self._keep(current)
+            return rows
 
         return fetch
 
-    def _rows(self) -> Iterator[Any]:
-        """Yield the chosen samples."""
-        found, at = iter(self.source), 0
-        for count, number in enumerate(self._chosen.tolist()):
-            row = next(islice(found, number - at, None), _END)
-            if row is _END:
-                problem = f"dataset {type(self.source).__name__!r}: it ended before sample {number + 1:,}"
-                raise CallerError(f"{problem}. It must yield len() samples, and the same ones in each pass.")
-            at = number + 1
-            if self._is_part and count < _WATCHED:
-                self._watch_order(number, row)
-            yield row
+    def _keep(self, current: _Pass) -> None:
+        """Keep a pass for the next round, which would otherwise skip all samples up to its own."""
+        kept = _get_kept()
+        if not (current.first and current.may_continue):
+            kept.pop(self, None)
+        elif self in kept or len(kept) < _KEPT:
+            kept[self] = current
 
-    def _watch_order(self, number: int, row: Any) -> None:
-        """Warn if a sample has another class than in an earlier pass; random transforms change only its inputs."""
-        if id(self.source) in _reported or (label := _find_class(row)) is None:
-            return
-        if _first_labels.setdefault(self, {}).setdefault(number, label) != label:
-            _reported[id(self.source)] = self.source
-            logger.warning(
-                "dataset %r: its labels differ between passes. If it shuffles itself, its partitions and held-out "
-                "samples overlap; remove the shuffling, or give each client a pair (train, test) of its own streams.",
-                type(self.source).__name__,
-            )
+    def _watch_order(self, numbers: Sequence[int], rows: list[Any]) -> None:
+        """Warn if a sample has another label than in an earlier pass; random transforms change only its inputs."""
+        for number, row in zip(numbers, rows, strict=True) if self.is_part else ():
+            label = _find_label(row) if number < _WATCHED else None
+            if label is not None and _first_labels.setdefault(self, {}).setdefault(number, label) != label:
+                warn_once(
+                    f"dataset {type(self.source).__name__!r}: its labels differ between passes. If it shuffles itself, "
+                    "its partitions and held-out samples overlap; remove the shuffling, or give each client a pair "
+                    "(train, test) of its own streams."
+                )
 
 
-def _find_class(row: Any) -> int | None:
-    """Return the label of an item if it is a single whole number."""
+class _Pass:
+    """One iteration over the `chosen` samples of a source; it holds the last ones, from number `first`."""
+
+    def __init__(self, source: Iterable[Any], chosen: Indices, total: int) -> None:
+        self._source, self._chosen, self._total = source, chosen, total
+        self._rows: Iterator[Any] = (row for row in source)  # `islice` calls `iter`, which may rewind an iterator
+        self._held, self.first, self._position = list[Any](), 0, 0
+        self._pid, self._has_drawn, self.is_outdated = os.getpid(), False, False
+        _latest[id(source)] = self
+
+    @property
+    def _is_latest(self) -> bool:
+        return _latest.get(id(self._source)) is self
+
+    @property
+    def may_continue(self) -> bool:
+        """Whether another job would get from this pass what a new one gives it, as it must after a resume."""
+        is_unfinished = self.first + len(self._held) < len(self._chosen)
+        is_own = self._is_latest and self._pid == os.getpid() and not _holds_position(self._source)
+        return is_unfinished and is_own and not self._has_drawn
+
+    def reaches(self, number: int) -> bool:
+        """Return whether a sample is held or still to come."""
+        is_moved = not self._is_latest and _holds_position(self._source)
+        return number >= self.first and not (is_moved or self.is_outdated)
+
+    def read(self, numbers: Sequence[int]) -> list[Any]:
+        """Return samples that the pass reaches."""
+        least, most = min(numbers), max(numbers)
+        had_drawn, self._has_drawn, marks = self._has_drawn, True, mark_generators()  # an error ends the pass too
+        while self.first + len(self._held) <= most:
+            self._held.append(self._read_next())
+            if len(self._held) > 2 * WINDOW and self.first < least:
+                forgotten = min(WINDOW, least - self.first)
+                self._held, self.first = self._held[forgotten:], self.first + forgotten
+        self._has_drawn = had_drawn or marks != mark_generators()
+        return [self._held[number - self.first] for number in numbers]
+
+    def _read_next(self) -> Any:
+        position, name = int(self._chosen[self.first + len(self._held)]), type(self._source).__name__
+        row = next(islice(self._rows, position - self._position, None), _END)
+        if row is _END:
+            problem = f"dataset {name!r}: it ended before sample {position + 1:,}"
+            raise CallerError(f"{problem}. It must yield len() samples, and the same ones in each pass.")
+        self._position = position + 1
+        if self._position == self._total and _exceeds_length(self._source, self._rows):
+            problem = f"dataset {name!r}: it has more samples than its len(), {self._total:,}, and they are never used"
+            warn_once(f"{problem}. Return the number of samples, not of batches; for a long stream, use local_steps.")
+        return row
+
+
+def _exceeds_length(source: Iterable[Any], rows: Iterator[Any]) -> bool:
+    """Read past the length of a source, but only once: what follows its last sample may shuffle it."""
+    if not isinstance(source, Sized) or id(source) in _measured:
+        return False
+    _measured[id(source)] = source
+    with PrivateRandom(0).drawing(once=True):  # what it draws leaves the draws of others alone
+        return next(rows, _END) is not _END
+
+
+def _holds_position(source: Any) -> bool:
+    """Return whether a source is an iterator or has one, such as an open file, which all its passes then move."""
+    return any(isinstance(each, Iterator) for each in (source, *getattr(source, "__dict__", {}).values()))
+
+
+def _find_label(row: Any) -> float | None:
+    """Return the label of an item if it is a single number."""
     if isinstance(row, Mapping):
-        label = row.get("label", row.get("labels"))
+        label = next((row[name] for name in LABELS if name in row), None)
     else:
         label = row[-1] if isinstance(row, tuple | list) and row else None
     label = label.item() if getattr(label, "shape", None) == () else label
-    return label if isinstance(label, int) else None
+    return label if isinstance(label, int | float) and not math.isnan(label) else None
 
 
 def _length(source: Any) -> int:

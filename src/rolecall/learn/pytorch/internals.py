@@ -6,9 +6,10 @@ slower, public way.
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial, wraps
 from typing import Any, TypeAlias
 
@@ -20,6 +21,7 @@ from torch.nn.modules.batchnorm import _NormBase as NormBase
 from torch.nn.utils import parametrize
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
+from torch.utils.data._utils import worker
 from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
 
 __all__ = ("BatchNorm", "NormBase", "TorchDispatchMode", "tree_leaves", "tree_map", "tree_map_only")
@@ -131,6 +133,19 @@ def wrap_batch_reads(around: Callable[[], AbstractContextManager[None]]) -> None
             return read(self)
 
     _SingleProcessDataLoaderIter._next_data = read_within  # type: ignore[method-assign]
+
+
+@contextmanager
+def as_only_worker() -> Iterator[None]:
+    """In a worker of a `DataLoader`, have `get_worker_info` say that there is no other."""
+    if (info := worker.get_worker_info()) is not None:
+        worker._worker_info = alone = copy.copy(info)
+        object.__setattr__(alone, "id", 0)
+        object.__setattr__(alone, "num_workers", 1)
+    try:
+        yield
+    finally:
+        worker._worker_info = info
 
 
 def announce_settings(notify: Callable[[], None]) -> None:

@@ -7,6 +7,7 @@ given, so all that rolecall adds (the order, cancellation) is in the sampler.
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import islice
@@ -31,6 +32,7 @@ from rolecall.learn.data.streams import SampleStream
 from rolecall.learn.pytorch.batching import Epoch
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.drawing import guard_reads
+from rolecall.learn.pytorch.internals import as_only_worker
 from rolecall.learn.pytorch.reading import BatchReader
 
 _END: Final = object()
@@ -60,7 +62,7 @@ def make_loader(
         may_warn = not (options.get("num_workers") and data.name in _COLLATED)  # each new worker would warn again
         options["collate_fn"] = data.collate or (partial(_collate_for_function, data) if may_warn else data.batch)
         _COLLATED.add(data.name)
-        dataset = _user_dataset(data if chosen is None else data.subset(chosen))
+        dataset = _user_dataset(data, chosen)
         guard_reads(dataset)
         guard_reads(data.items)
     else:
@@ -160,12 +162,12 @@ class _ArrayBatches:
         return len(self._sampler)
 
 
-def _user_dataset(data: ItemDataset) -> Any:
-    """Return the user's data set if the client has all of it, else the client's partition in the nearest type."""
-    items, indices = data.items, data.indices
-    if isinstance(items, SampleStream):
-        return _StreamSamples(data)
-    is_whole = data.is_whole
+def _user_dataset(data: ItemDataset, chosen: Indices | None = None) -> Any:
+    """Return the user's data set if a job has all of it, else the job's samples in the nearest type."""
+    if isinstance(data.items, SampleStream):
+        return _StreamSamples(data, chosen)
+    data = data if chosen is None else data.subset(chosen)
+    items, indices, is_whole = data.items, data.indices, data.is_whole
     if is_hugging(items, "Dataset"):
         return items if is_whole else items.select(indices, keep_in_memory=True)
     if type(items) is TensorDataset:
@@ -249,10 +251,11 @@ class ClientSubset(Subset[Any]):
 
 
 class _StreamSamples(TorchData[Any]):
-    """A client's samples of an iterable data set, by index."""
+    """A client's samples of an iterable data set, or the `chosen` ones, by index."""
 
-    def __init__(self, data: ItemDataset) -> None:
-        self._data = data
+    def __init__(self, data: ItemDataset, chosen: Indices | None) -> None:
+        self._all, self._data = data, data if chosen is None else data.subset(chosen)
+        self._indices = np.arange(len(data)) if chosen is None else chosen
 
     def __len__(self) -> int:
         return len(self._data)
@@ -260,15 +263,21 @@ class _StreamSamples(TorchData[Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
+        if name == "set_epoch" and hasattr((stream := self._all.items).source, name):
+            if not stream.is_part:
+                return stream.set_epoch
+            problem = "a part of it has no set_epoch, since another order would mix partitions and held-out samples"
+            warn_once(f"dataset {self._all.name!r}: {problem}. Give each client a stream of its own, and test=.")
         return self._data.attribute(name)
 
     def __getitem__(self, index: int) -> Any:
         return self.__getitems__([index])[0]
 
     def __getitems__(self, indices: list[int]) -> list[Any]:
-        if "_fetch" not in vars(self):
-            self._fetch = self._data.fetcher()  # in the process that reads
-        return self._fetch(np.asarray(indices, np.int64))
+        if vars(self).get("_pid") != os.getpid():  # a forked worker must not read on in its parent's files
+            self._fetch, self._pid = self._all.fetcher(), os.getpid()
+        with as_only_worker():  # samples are numbered in the whole stream, which would divide itself among workers
+            return self._fetch(self._indices[indices])
 
 
 class ArraySamples(TensorDataset):

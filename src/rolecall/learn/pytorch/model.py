@@ -17,8 +17,8 @@ from rolecall.core.notices import warn_once
 from rolecall.core.randomness import ELEMENT_SEED, is_packaged, repeatable
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, require_torch
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, count_epoch
-from rolecall.learn.data.items import LABELS, AnyDataset, dataset_of, loader_batch_size
+from rolecall.learn.data.dataset import LABELS, ArrayDataset, Dataset, count_epoch
+from rolecall.learn.data.items import AnyDataset, dataset_of, loader_batch_size
 from rolecall.learn.model import (
     NO_TENSORS,
     Gradient,

@@ -17,8 +17,8 @@ from rolecall.core.annotations import signature_of
 from rolecall.core.errors import CallerError, summary_of
 from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import Array
-from rolecall.learn.data.dataset import Dataset, Indices, as_numbers
-from rolecall.learn.data.items import LABELS, OWN_LOOPS, ItemDataset
+from rolecall.learn.data.dataset import LABELS, Dataset, Indices, as_numbers
+from rolecall.learn.data.items import OWN_LOOPS, ItemDataset
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.language import has_transformers_forward, is_seq2seq
 
