@@ -409,3 +409,89 @@ def test_a_loader_sets_the_batch_size_of_tests():
     adapter = KerasModel(model)
     found = adapter.evaluate(adapter.parameters(), data.DataLoader([*zip(X, y, strict=True)], batch_size=8))
     assert_close([found.loss], [model.evaluate(X, y, batch_size=8, verbose=0)[0]])
+
+
+def make_linear(optimizer, *hidden, loss="mse"):
+    model = keras.Sequential([keras.Input((4,)), *hidden, layers.Dense(1, kernel_initializer="zeros")])
+    model.compile(optimizer, loss)
+    return model
+
+
+def make_multi():
+    chosen = keras.optimizers.OptimizerMap(keras.optimizers.SGD(0.1, 0.9), {".*bias": make_schedule_free()})
+    return keras.optimizers.MultiOptimizer(chosen)
+
+
+def make_schedule_free():
+    return keras.optimizers.ScheduleFreeAdamW(0.1)
+
+
+@pytest.mark.parametrize("make_optimizer", [make_schedule_free, make_multi])
+def test_a_new_optimizer_starts_from_the_received_weights(make_optimizer):
+    history = run(fedavg, lambda: make_linear(make_optimizer()), TARGETS, clients=1, rounds=3, epochs=3, batch_size=48)
+    weights = make_linear("sgd").get_weights()
+    for _ in range(3):
+        model = make_linear(make_optimizer())
+        model.set_weights(weights)
+        model.fit(X, TARGETS.y.copy(), epochs=3, batch_size=48, verbose=0)
+        weights = model.get_weights()
+    assert_close(history.final.values(), weights)
+
+
+class Sampling(layers.Layer):
+    def call(self, x):
+        return x + keras.random.normal(keras.ops.shape(x))
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+class NoisyLoss(keras.Loss):
+    def __init__(self):
+        super().__init__()
+        self.seeds = keras.random.SeedGenerator(3)
+
+    def call(self, y, predicted):
+        return (y + keras.random.normal(keras.ops.shape(y), seed=self.seeds) - predicted[:, 0]) ** 2
+
+
+@pytest.mark.skipif(keras.backend.backend() != "torch", reason="JAX refuses generators that are no part of the model")
+@pytest.mark.parametrize(
+    "noisy", [lambda: make_linear("sgd", Sampling()), lambda: make_linear("sgd", loss=NoisyLoss())]
+)
+def test_generators_outside_the_model_follow_the_seed(noisy):
+    model = KerasModel(noisy(), copy=False)
+    first, again, other = (
+        model.fit(model.parameters(), TARGETS, epochs=2, batch_size=48, seed=seed).loss for seed in (1, 1, 2)
+    )
+    assert first == again
+    assert first != pytest.approx(other, rel=1e-3)
+
+
+@pytest.mark.parametrize("seed", [42, 43, None])
+def test_layers_with_one_seed_draw_the_same_numbers(seed):
+    x = keras.Input((4,))
+    difference = layers.GaussianNoise(1.0, seed=42)(x) - layers.GaussianNoise(1.0, seed=seed)(x)
+    net = keras.Model(x, layers.Dense(1, use_bias=False)(difference))
+    net.compile("sgd", "mse")
+    model = KerasModel(net)
+    assert (model.fit(model.parameters(), learn.ArrayDataset(X, 0 * X[:, 0])).loss == 0) == (seed == 42)
+
+
+def test_a_function_makes_its_model_under_the_global_dtype_policy():
+    policies = set()
+
+    def make_noted():
+        model = make_linear("sgd")
+        policies.add(model.layers[0].dtype_policy.name)
+        return model
+
+    keras.config.set_dtype_policy("mixed_bfloat16")
+    try:
+        run(fedavg, make_noted, TARGETS, rounds=1)
+    finally:
+        keras.config.set_dtype_policy("float32")
+    assert policies == {"mixed_bfloat16"}
+    policies.clear()
+    run(fedavg, make_noted, TARGETS, rounds=1)
+    assert policies == {"float32"}

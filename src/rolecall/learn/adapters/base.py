@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Self
 
@@ -178,14 +178,14 @@ class GradientAdapter(ModelAdapter, ABC):
 
 
 def _read_steps(data: Dataset, steps: Iterable[int], batch_size: int, seed: int) -> Iterator[SeededBatch]:
-    require_samples(data)
     loading: Mapping[str, Any] = getattr(data, "loading", {})
     window, drop_last = getattr(data, "window", None) if loading.get("shuffle", True) else 1, loading.get("drop_last")
+    read = open_arrays(data)
     for step in steps:
         indices = _ORDER.nth(
             len(data), step=step, batch_size=batch_size, seed=seed, window=window, drop_last=bool(drop_last)
         )
-        yield SeededBatch(*read_arrays(data, indices), seed_for(seed, "step", step) % 2**31)
+        yield SeededBatch(*read(indices), seed_for(seed, "step", step) % 2**31)
 
 
 def require_samples(data: Dataset) -> None:
@@ -199,12 +199,16 @@ def has_named_images(data: Dataset) -> bool:
     return isinstance(data, ArrayDataset) and data.name in _NAMED_IMAGES
 
 
-def read_arrays(data: Dataset, indices: Array | None = None) -> tuple[Array, Array]:
-    """Return copies of the samples and labels at `indices`, or of all; only named images are scaled."""
-    stop_if_cancelled()
+def open_arrays(data: Dataset) -> Callable[[Array], tuple[Array, Array]]:
+    """Return a function that gives copies of the samples and labels at some indices; only named images are scaled."""
     require_samples(data := dataset_of(data))
-    at = np.arange(len(data)) if indices is None else indices
-    x, y = data.reader()(at) if isinstance(data, ItemDataset) else (data.x[at], data.y[at])
+    read = data.reader() if isinstance(data, ItemDataset) else lambda at: (data.x[at], data.y[at])
+    return partial(_read_arrays, data, read)
+
+
+def _read_arrays(data: Dataset, read: Callable[[Array], tuple[Any, Any]], at: Array) -> tuple[Array, Array]:
+    stop_if_cancelled()
+    x, y = read(at)
     if isinstance(x, Mapping | tuple):
         cure = "Concatenate them. Items of (sample, label, weight) are not supported"
         raise CallerError(f"A sample has several inputs, but this model takes one array. {cure}.")
@@ -220,8 +224,7 @@ def read_arrays(data: Dataset, indices: Array | None = None) -> tuple[Array, Arr
 
 def read_test_batches(data: Dataset, size: int) -> Iterator[tuple[Array, Array]]:
     """Yield all samples and labels, at most `size` at a time."""
-    require_samples(data)
-    return read_in_order(data, partial(read_arrays, data), size)
+    return read_in_order(data, open_arrays(data), size)
 
 
 def pack_optimizer(arrays: Iterable[Any]) -> Tensors:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -56,7 +56,7 @@ class KerasModel(GradientAdapter):
         names = [f"{index}.{weight.name}" for index, weight in enumerate(model.weights)]
         values, parts = (dict(zip(names, each, strict=True)) for each in (_read(model.weights), _list_parts(model)))
         self._params = Tensors(values, parts)
-        rate = model.optimizer.learning_rate
+        rate = getattr(model.optimizer, "learning_rate", None)  # a `MultiOptimizer` has several
         self._can_set_lr = isinstance(rate, keras.Variable)
         self.default_lr = float(str(_read([rate])[0])) if self._can_set_lr else FIXED_LR  # 0.1, not 0.10000000149
         self.clip_norm: float | None = model.optimizer.global_clipnorm
@@ -101,7 +101,11 @@ class KerasModel(GradientAdapter):
         _refresh_normalization(model)
         self._model, self._lock = model, threading.Lock()
         self._initial_state = _read_initial_state(model)
-        self._seeds = [each for each in model.variables if each.name == "seed_generator_state"]
+        inner = _get_inner_optimizer(model)
+        self._copying = [*filter(_copies_weights, getattr(inner, "optimizers", [inner]))]
+        self._seeds = _list_seed_states(model)
+        own = [int(state[0]) for state in _read(self._seeds)]
+        self._seed_keys = [*map(own.index, own)]  # layers with one seed draw alike, as for an image and its mask
         stateful = (each for each in _walk_layers(model) if isinstance(each, keras.layers.RNN) and each.stateful)
         self._states = keras.tree.flatten([layer.states for layer in stateful])
         if keras.backend.backend() == "jax":
@@ -167,8 +171,9 @@ class KerasModel(GradientAdapter):
 
     @contextmanager
     def _seeded(self, seed: int) -> Iterator[None]:
-        _assign(self._seeds, ([seed_for(seed, index) % 2**30, 0] for index in range(len(self._seeds))))
-        with PrivateRandom(seed).drawing(once=True):  # on torch, dropout draws from the global generator
+        _assign(self._seeds, ([seed_for(seed, index) % 2**30, 0] for index in self._seed_keys))
+        # On torch, dropout draws from the global generator. Keras seeds a new one of its own from `random`.
+        with PrivateRandom(seed).drawing(once=True), _setting_for_thread("global_seed_generator", None):
             yield
 
     def _reset_states(self) -> None:
@@ -178,6 +183,8 @@ class KerasModel(GradientAdapter):
     def _set_optimizer(self, lr: float, memory: Tensors | None) -> None:
         optimizer = self._model.optimizer
         _assign(optimizer.variables, choose_state(list(memory.values()) if memory else [], self._initial_state))
+        for each in () if memory else self._copying:
+            _assign(each.variables, _build_state(each, vars(each)["_trainable_variables"]))
         if self._can_set_lr:
             optimizer.learning_rate = lr
 
@@ -271,6 +278,30 @@ def adopt_keras_model(model: Any) -> KerasModel:
     return adapter
 
 
+def find_dtype_policy() -> str | None:
+    """Return the name of the global policy if the user has set one; Keras keeps it for this thread alone."""
+    config = getattr(sys.modules.get("keras"), "config", None)
+    return None if config is None or (name := config.dtype_policy().name) == config.floatx() else str(name)
+
+
+def using_dtype_policy(name: str | None) -> AbstractContextManager[None]:
+    """Have this thread make layers under a policy that `find_dtype_policy` has returned."""
+    if name is None:
+        return nullcontext()
+    return _setting_for_thread("dtype_policy", _import_keras().dtype_policies.get(name))
+
+
+@contextmanager
+def _setting_for_thread(name: str, value: object) -> Iterator[None]:
+    state = sys.modules["keras.src.backend.common.global_state"]
+    before = state.get_global_attribute(name)
+    state.set_global_attribute(name, value)
+    try:
+        yield
+    finally:
+        state.set_global_attribute(name, before)
+
+
 def reset_metric_names() -> None:
     """Make Keras number unnamed metrics from the start, or each client's model would call its `AUC()` differently.
 
@@ -314,9 +345,31 @@ def _read_initial_state(model: Any) -> list[Any]:
     optimizer = model.optimizer
     if _read([optimizer.iterations])[0]:
         weights = vars(optimizer).get("_trainable_variables") or model.trainable_weights  # some may be frozen by now
-        optimizer = optimizer.from_config(optimizer.get_config())
-        optimizer.build(weights)
+        return _build_state(optimizer, weights)
     return _read(optimizer.variables)
+
+
+def _build_state(optimizer: Any, weights: list[Any]) -> list[Any]:
+    """Return the state that a new optimizer of this kind has for these weights."""
+    new = optimizer.from_config(optimizer.get_config())
+    new.build(weights)
+    return _read(new.variables)
+
+
+def _copies_weights(optimizer: Any) -> bool:
+    """Return whether the first state of an optimizer depends on the weights, as that of `ScheduleFreeAdamW` does."""
+    with suppress(Exception):  # it, or its schedule, has no configuration
+        weights = (_import_keras().Variable(np.full((2, 2), value, np.float32)) for value in (1, 2))
+        one, other = (_build_state(optimizer, [weight]) for weight in weights)
+        return bool(optimizer.built) and not all(map(np.array_equal, one, other))
+    return False
+
+
+def _list_seed_states(model: Any) -> list[Any]:
+    """Return the states of the seed generators of a model and its loss."""
+    kind = _import_keras().random.SeedGenerator
+    of_loss = (each.state for each in getattr(model.loss, "__dict__", {}).values() if isinstance(each, kind))
+    return [*(each for each in model.variables if each.name == "seed_generator_state"), *of_loss]
 
 
 def _compute_stateless_loss(model: Any, trained: list[Any], others: list[Any], x: Array, y: Array) -> tuple[Any, Any]:

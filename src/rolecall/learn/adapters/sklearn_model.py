@@ -19,7 +19,7 @@ from rolecall.core.scalars import python_number
 from rolecall.core.scores import is_negated
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
-from rolecall.learn.adapters.base import FIXED_LR, ModelAdapter, make_score, read_arrays
+from rolecall.learn.adapters.base import FIXED_LR, ModelAdapter, make_score, open_arrays
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.model import Score, Update
 from rolecall.learn.plans import DEFAULT_BATCH_SIZE
@@ -186,7 +186,7 @@ class SklearnModel(ModelAdapter):
         return np.where(np.isin(self._classes, y), values, np.nan) if "recall_score" in repr(scorer) else values
 
     def _read(self, data: Dataset) -> tuple[Array, Array]:
-        x, y = read_arrays(data)
+        x, y = open_arrays(data)(np.arange(len(data)))
         x = x.reshape(len(x), -1).astype(np.float64)
         if x.shape[1] != self._inputs or y.size != len(y):
             found = f"{x.shape[1]} features and {y.size // len(y)} targets"

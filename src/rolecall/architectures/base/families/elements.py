@@ -34,7 +34,14 @@ from rolecall.learn import (
     shard,
     test_set,
 )
-from rolecall.learn.adapters.keras_model import KerasModel, adopt_keras_model, is_keras_model, reset_metric_names
+from rolecall.learn.adapters.keras_model import (
+    KerasModel,
+    adopt_keras_model,
+    find_dtype_policy,
+    is_keras_model,
+    reset_metric_names,
+    using_dtype_policy,
+)
 from rolecall.learn.data.classes import align_data, name_test_sets, read_site
 from rolecall.learn.data.held_out import match_held_out
 from rolecall.learn.data.items import dataset_of, loader_batch_size
@@ -75,16 +82,18 @@ def model_element(model: AnyModel, data: object = None) -> rc.ElementSpec:
         return rc.ElementSpec(class_=model)
     if not _is_model(model) and not callable(model):
         raise ConfigError("model", f"found {type(model).__name__}, expected an nn.Module, a Model or a class of either")
-    return rc.ElementSpec(factory=made_model, options={"make": model})
+    policy = None if _is_model(model) or hasattr(model, "state_dict") else find_dtype_policy()
+    return rc.ElementSpec(factory=made_model, options={"make": model} | ({"dtype_policy": policy} if policy else {}))
 
 
-def made_model(make: Any, seed: int = 0) -> Model:
+def made_model(make: Any, seed: int = 0, dtype_policy: str | None = None) -> Model:
     """Return a `Model` built from a module, its class, a factory of modules or `Model`s, or another `Model`."""
     if _is_model(make := _adapt(make)):
         return cast(Model, copy.deepcopy(make))
     if (isinstance(make, type) or hasattr(make, "state_dict")) and not hasattr(make, "compile_from_config"):
         return TorchModel(make, seed=seed)
-    with PrivateRandom.of_purpose(seed, 0).drawing(once=True):  # the weights that a class would have from `TorchModel`
+    # These draws give the weights that a class would have from `TorchModel`.
+    with PrivateRandom.of_purpose(seed, 0).drawing(once=True), using_dtype_policy(dtype_policy):
         reset_metric_names()
         made = _adapt(make(), adopt_keras_model)
     return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
@@ -98,24 +107,29 @@ def _adapt(model: Any, wrap_keras: Callable[[Any], KerasModel] = KerasModel) -> 
 
 
 def _with_fitted_size(element: rc.ElementSpec) -> rc.ElementSpec:
-    make, options = element.class_ or element.factory, element.options
+    make, options, given = element.class_ or element.factory, element.options, dict[str, Any]()
     if make is made_model:
-        make, options = options["make"], {}
+        make, options, given = options["make"], {}, options
     if isinstance(make, partial) and not make.args:
         options, make = {**make.keywords, **options}, make.func
     has_signature = isinstance(make, type | partial) or isfunction(make)
     if not has_signature or "inputs" not in signature_of(cast(Any, make)).parameters:
         return element
-    return structs.replace(element, class_=None, factory=make_sized_model, options={"make": make, "options": options})
+    sized = {**given, "make": make, "options": options}
+    return structs.replace(element, class_=None, factory=make_sized_model, options=sized)
 
 
 @needs_fitted
-def make_sized_model(make: Any, options: dict[str, Any], fitted: str | None = None, seed: int = 0) -> Model:
+def make_sized_model(
+    make: Any, options: dict[str, Any], fitted: str | None = None, seed: int = 0, dtype_policy: str | None = None
+) -> Model:
     """Return `make(**options)` as a `Model`, with those of `inputs`, `classes` and `seed` that it takes and lacks."""
     preprocessing = parse_fitted(fitted)
     offered = {"inputs": preprocessing.inputs, "classes": len(preprocessing.classes) or 1, "seed": seed}
     taken = signature_of(make).parameters.keys() - getattr(make, "keywords", {})
-    return made_model(partial(make, **{key: offered[key] for key in taken & offered.keys()} | options), seed)
+    return made_model(
+        partial(make, **{key: offered[key] for key in taken & offered.keys()} | options), seed, dtype_policy
+    )
 
 
 def client_data(data: AnyData, partition: Partition, clients: int | None) -> tuple[rc.ElementSpec, int]:
