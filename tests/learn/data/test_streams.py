@@ -234,7 +234,7 @@ STEPWISE = {
 def test_a_round_continues_where_the_last_has_stopped_reading(build, engine):
     data = [Long(), Long()]
     rc.run_sync(build(data, test=ArrayDataset(X, Y), rounds=40, batch_size=100), engine=engine)
-    assert max(each.reads[0] for each in data) < 3 * 4_000  # from the start in each round, it would be 20 times
+    assert max(each.reads[0] for each in data) < 2 * 4_000  # from the start in each round, it would be 20 times
 
 
 @pytest.mark.parametrize("noise", [0, 1])

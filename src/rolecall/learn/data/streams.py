@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
@@ -122,6 +122,7 @@ class _Pass:
         self._rows: Iterator[Any] = (row for row in source)  # `islice` calls `iter`, which may rewind an iterator
         self._held, self.first, self._position = list[Any](), 0, 0
         self._pid, self._has_drawn, self.is_outdated = os.getpid(), False, False
+        self._last_unread = set(range(len(chosen))[-WINDOW:])  # a finished pass is not worth its memory
         _latest[id(source)] = self
 
     @property
@@ -131,9 +132,8 @@ class _Pass:
     @property
     def may_continue(self) -> bool:
         """Whether another job would get from this pass what a new one gives it, as it must after a resume."""
-        is_unfinished = self.first + len(self._held) < len(self._chosen)
         is_own = self._is_latest and self._pid == os.getpid() and not _holds_position(self._source)
-        return is_unfinished and is_own and not self._has_drawn
+        return is_own and bool(self._last_unread) and not self._has_drawn
 
     def reaches(self, number: int) -> bool:
         """Return whether a sample is held or still to come."""
@@ -150,6 +150,7 @@ class _Pass:
                 forgotten = min(WINDOW, least - self.first)
                 self._held, self.first = self._held[forgotten:], self.first + forgotten
         self._has_drawn = had_drawn or marks != mark_generators()
+        self._last_unread.difference_update(numbers)
         return [self._held[number - self.first] for number in numbers]
 
     def _read_next(self) -> Any:
@@ -185,7 +186,7 @@ def _find_label(row: Any) -> float | None:
         label = next((row[name] for name in LABELS if name in row), None)
     else:
         label = row[-1] if isinstance(row, tuple | list) and row else None
-    label = label.item() if getattr(label, "shape", None) == () else label
+    label = cast(Any, label).item() if getattr(label, "shape", None) == () else label
     return label if isinstance(label, int | float) and not math.isnan(label) else None
 
 
