@@ -246,3 +246,8 @@ def test_an_optimizer_function_that_uses_lr_gets_no_warning(optimizer, caplog):
     forget_warnings()
     ssp.app(JaxModel(init, loss, optimizer, state="mean"), CLASSES, clients=2, lr=0.5)
     assert "own rate" not in caplog.text
+
+
+def test_a_random_key_among_the_parameters_is_named():
+    with pytest.raises(rc.errors.ConfigError, match="'rngs' is a random key"):
+        JaxModel({"w": np.zeros(2, np.float32), "rngs": jax.random.key(0)}, loss, state="rngs")

@@ -495,3 +495,80 @@ def test_a_function_makes_its_model_under_the_global_dtype_policy():
     policies.clear()
     run(fedavg, make_noted, TARGETS, rounds=1)
     assert policies == {"float32"}
+
+
+def make_functional():
+    x = keras.Input((4,))
+    hidden = layers.TimeDistributed(layers.Dense(2))(layers.Reshape((2, 2))(x))
+    model = keras.Model(x, layers.Dense(1)(layers.RNN(layers.GRUCell(2))(hidden)))
+    model.compile(keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.1), 1.0), "mse")
+    return model
+
+
+def test_a_functional_model_can_be_exported_and_sent_again_and_again():
+    net = make_functional()
+    model = KerasModel(net)
+    for _ in range(2):
+        sent = object.__new__(KerasModel)
+        sent.__setstate__(model.__getstate__())
+        for each in (model, sent):
+            assert_close([each.export(model.parameters()).predict(X, verbose=0)], [net.predict(X, verbose=0)])
+
+
+def test_an_optimizer_that_is_assigned_after_compiling_is_used():
+    model = make_linear("adam")
+    model.optimizer = keras.optimizers.SGD(0.3)
+    history = run(fedavg, model, TARGETS, clients=1, rounds=1, epochs=3, batch_size=48)
+    model.fit(X, TARGETS.y.copy(), epochs=3, batch_size=48, verbose=0)
+    assert_close(history.final.values(), model.get_weights())
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("constraint", keras.constraints.MaxNorm(0.5)), ("regularizer", keras.regularizers.L2(0.5))]
+)
+def test_what_a_copy_would_lose_is_refused(name, value):
+    model = make_linear("sgd")
+    setattr(model.layers[0].kernel, name, value)
+    with pytest.raises(rc.errors.ConfigError, match=f"another {name} for .*kernel.*top-level function"):
+        KerasModel(model)
+
+
+def make_tuned(how):
+    base = layers.Dense(500, trainable=how != "layer")
+    model = make_linear(keras.optimizers.SGD(0.01), base, layers.Dense(2, trainable=False))
+    if how == "lora":
+        base.enable_lora(1)
+    model.compile(keras.optimizers.SGD(0.01), "mse")
+    return model
+
+
+@pytest.mark.parametrize("builder", [fedavg, allreduce, dpsgd])
+@pytest.mark.parametrize("how", ["layer", "lora"])
+def test_frozen_weights_are_not_sent_but_are_in_the_result(how, builder, tmp_path):
+    net = make_tuned(how)
+    assert KerasModel(net).parameters().size == sum(math.prod(each.shape) for each in net.trainable_weights)
+    settings = {"clients": 2, "batch_size": 48} | ({} if builder is allreduce else {"local_steps": 1})
+    given = {"data": [TARGETS, TARGETS], "test": TARGETS, **settings}
+    rc.run_sync(builder.app(lambda: make_tuned(how), rounds=1, **given), seed=1, checkpoints=tmp_path)
+    app = builder.app(lambda: make_tuned(how), rounds=3, **given)
+    resumed = rc.run_sync(app, seed=1, checkpoints=tmp_path, resume="last")
+    assert resumed.final == rc.run_sync(app, seed=1).final
+    final = rc.run_sync(builder.app(net, rounds=3, **given), seed=1).final
+    net.fit(X, TARGETS.y.copy(), epochs=3, batch_size=48, verbose=0)
+    assert_close(final.values(), net.get_weights())
+
+
+class Drifting(layers.Layer):
+    def build(self, shape):
+        self.shift = self.add_weight((), "zeros")
+
+    def call(self, x):
+        self.shift.assign_add(1.0)
+        return x + self.shift
+
+
+@pytest.mark.skipif(keras.backend.backend() != "torch", reason="one back end is enough")
+def test_a_frozen_layer_that_changes_is_refused():
+    model = KerasModel(make_linear("sgd", Drifting(trainable=False)), copy=False)
+    with pytest.raises(rc.errors.CallerError, match=r"has changed the tensor '0.*whose part is 'frozen'"):
+        model.fit(model.parameters(), TARGETS)

@@ -174,6 +174,10 @@ def _name_leaf(path: tuple[Any, ...]) -> str:
 
 def _flatten(tree: Any) -> dict[str, Array]:
     leaves = _import_jax()[0].tree_util.tree_leaves_with_path(tree)
+    for path, leaf in leaves:
+        if str(getattr(leaf, "dtype", "")).startswith("key<"):
+            hint = "Leave it out of the parameters, and draw from the argument `key` of the loss function"
+            raise ConfigError("JaxModel", f"{_name_leaf(path)!r} is a random key, which cannot be averaged", hint=hint)
     return {_name_leaf(path): np.asarray(leaf) for path, leaf in leaves}
 
 

@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from copy import deepcopy
 from functools import partial
 from typing import Any, Final
 
@@ -30,7 +31,7 @@ from rolecall.learn.adapters.base import (
 )
 from rolecall.learn.data.dataset import Dataset, to_numpy
 from rolecall.learn.data.items import dataset_of, loader_batch_size
-from rolecall.learn.model import Gradient, Score, Trained
+from rolecall.learn.model import Gradient, Score, Trained, require_unchanged
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
 _GIVE_FUNCTION: Final = "Give the builder a top-level function that creates and compiles the model"
@@ -44,8 +45,8 @@ def is_keras_model(model: object) -> bool:
 class KerasModel(GradientAdapter):
     """Trains a compiled Keras model with its own optimizer, loss and metrics. Builders apply it by themselves.
 
-    The parameters are in the order of `model.weights`. With `copy=False`, it trains in `model` itself, which then
-    need not be serializable.
+    The parameters are `model.weights` without the frozen ones, which `whole` adds. With `copy=False`, it trains in
+    `model` itself, which then need not be serializable.
     """
 
     def __init__(self, model: Any, *, copy: bool = True) -> None:
@@ -66,7 +67,7 @@ class KerasModel(GradientAdapter):
             problem = f"lr= and keep_optimizer= do not reach {other}; its state is never reset, and not in checkpoints"
             warn_once(f"{type(model).__name__}: {problem}. Only the optimizer of `compile` follows them.")
         self._recipe = _describe(model) if copy else None
-        self._adopt(self._rebuild(*self._recipe) if self._recipe else model)
+        self._adopt(_require_same_rules(model, self._rebuild(*self._recipe)) if self._recipe else model)
 
     def __getstate__(self) -> dict[str, Any]:
         state = {name: getattr(self, name) for name in ("_params", "_can_set_lr", "default_lr", "clip_norm")}
@@ -77,6 +78,7 @@ class KerasModel(GradientAdapter):
         self._adopt(self._rebuild(*state["_recipe"]))
 
     def _rebuild(self, deserialize: Any, config: dict[str, Any], custom: dict[str, Any], undecayed: list[int]) -> Any:
+        config = deepcopy(config)  # `from_config` removes what it has read
         try:
             with PrivateRandom(0).drawing(once=True):
                 model = deserialize({**config, "compile_config": None}, custom_objects=custom, safe_mode=True)
@@ -111,6 +113,14 @@ class KerasModel(GradientAdapter):
         if keras.backend.backend() == "jax":
             jax = sys.modules["jax"]
             self._jax_gradient = jax.jit(jax.value_and_grad(partial(_compute_stateless_loss, model), has_aux=True))
+
+    def parameters(self) -> Tensors:
+        """Return the weights that are sent."""
+        return self._params.only("trained", "statistics", "counter")
+
+    def whole(self, params: Tensors) -> Tensors:
+        """Return all weights, in the order of `model.weights`, with `params` in them."""
+        return self._params.replace(params)
 
     def require_gradients(self) -> None:
         """Raise `ConfigError` if the model can only be trained by Keras's own steps."""
@@ -188,15 +198,19 @@ class KerasModel(GradientAdapter):
         if self._can_set_lr:
             optimizer.learning_rate = lr
 
-    def _read_params(self) -> Tensors:
-        return self._params.replace(Tensors(dict(zip(self._params, _read(self._model.weights), strict=True))))
+    def _read_params(self, like: Tensors) -> Tensors:
+        """Return the present values of the weights in `like`."""
+        weights = dict(zip(self._params, self._model.weights, strict=True))
+        return like.replace(Tensors(dict(zip(like, _read(map(weights.get, like)), strict=True))))
 
-    def _finalize_params(self, steps: int, resumed: Tensors | None) -> Tensors:
+    def _finalize_params(self, like: Tensors, steps: int, resumed: Tensors | None) -> Tensors:
         if resumed and steps == 1 and _get_inner_optimizer(self._model).use_ema:
             problem = "use_ema replaces the weights by their average after each step here, which slows training"
             warn_once(f"KerasModel: {problem}. Remove it, or make many steps in each round.")
         self._model.optimizer.finalize_variable_values(self._model.trainable_weights)  # as `fit` does, for `use_ema`
-        return self._read_params()
+        frozen = self.whole(like).only("frozen")
+        require_unchanged(frozen, self._read_params(frozen))
+        return self._read_params(like)
 
     def _run(
         self,
@@ -213,7 +227,7 @@ class KerasModel(GradientAdapter):
             found = super()._run(params, batches, lr, memory, mu, control)
             with self._holding(found.params):
                 self._set_optimizer(lr, found.memory)
-                return found._replace(params=self._finalize_params(len(found.losses), memory))
+                return found._replace(params=self._finalize_params(params, len(found.losses), memory))
         losses: list[tuple[float, int]] = []
         with self._holding(params) as model:
             self._set_optimizer(lr, memory)
@@ -229,7 +243,7 @@ class KerasModel(GradientAdapter):
                 _clear_gradients(model)
             scale = getattr(model.optimizer, "dynamic_scale", None)
             is_lowered = scale is not None and bool(_read([scale])[0] < model.optimizer.initial_scale)
-            params = self._finalize_params(len(losses), memory)
+            params = self._finalize_params(params, len(losses), memory)
             memory = pack_optimizer(_read(model.optimizer.variables))
             return AdapterRun(params, memory, losses, has_overflowed=is_lowered)
 
@@ -252,7 +266,7 @@ class KerasModel(GradientAdapter):
                     problem = "a layer such as SpectralNormalization assigns to trained weights, which is lost here"
                     warn_once(f"KerasModel: {problem}. Use an architecture that only averages models, such as fedavg.")
                 found = sys.modules["torch"].autograd.grad(loss, trained, materialize_grads=True)
-            buffers = self._read_params().only("statistics", "counter")
+            buffers = self._read_params(self._params.only("statistics", "counter"))
         values = Tensors(dict(zip(self._params.only("trained"), _read(found), strict=True)))
         return Gradient((params * 0).replace(values), len(batch.y), float(_read([loss])[0]), buffers)
 
@@ -262,13 +276,13 @@ class KerasModel(GradientAdapter):
         with self._holding(params) as model:
             self._set_optimizer(lr, memory)
             model.optimizer.apply(gradients, model.trainable_weights)
-            return self._read_params(), pack_optimizer(_read(model.optimizer.variables))
+            return self._read_params(params), pack_optimizer(_read(model.optimizer.variables))
 
 
 def adopt_keras_model(model: Any) -> KerasModel:
     """Wrap the model that a function has made for one role; raise `ConfigError` if another role has its weights."""
     adapter = KerasModel(model, copy=False)
-    for weight, entry in zip(model.weights, adapter.parameters().spec, strict=True):
+    for weight, entry in zip(model.weights, adapter.whole(adapter.parameters()).spec, strict=True):
         if entry.part == "frozen":
             continue
         if getattr(weight, "_is_adopted", False):
@@ -394,8 +408,11 @@ def _list_parts(model: Any) -> list[Any]:
     parts: dict[int, Part] = {}
     for layer in _walk_layers(model):
         is_constant = not layer.trainable or isinstance(layer, _import_keras().layers.Normalization)
+        is_constant |= getattr(layer, "quantization_mode", None) in ("int4", "int8")
+        made_to_train = {*map(id, vars(layer).get("_trainable_variables", ()))}  # LoRA freezes single weights
         for weight in layer.weights:
-            parts[id(weight)] = "frozen" if is_constant else "statistics" if "float" in weight.dtype else "counter"
+            is_frozen = is_constant or id(weight) in made_to_train
+            parts[id(weight)] = "frozen" if is_frozen else "statistics" if "float" in weight.dtype else "counter"
     parts |= {id(weight): "trained" for weight in model.trainable_weights}
     return [parts[id(weight)] for weight in model.weights]
 
@@ -415,6 +432,22 @@ def _list_undecayed(model: Any) -> list[int]:
     private = vars(_get_inner_optimizer(model))
     ids, names = private.get("_exclude_from_weight_decay", ()), private.get("_exclude_from_weight_decay_pattern")
     return [at for at, weight in enumerate(model.weights) if id(weight) in ids or (names and names.search(weight.name))]
+
+
+def _require_same_rules(model: Any, copied: Any) -> Any:
+    """Return the copy of a model; raise `ConfigError` if its weights are constrained or regularized differently."""
+
+    def describe(rule: Any) -> tuple[object, object]:
+        with suppress(AttributeError, NotImplementedError):
+            return type(rule), repr(rule.get_config())
+        return type(rule), None
+
+    for weight, other in zip(model.trainable_weights, copied.trainable_weights, strict=True):
+        for name in ("constraint", "regularizer"):
+            if describe(getattr(weight, name)) != describe(getattr(other, name)):
+                problem = f"a copy would have another {name} for {weight.path!r}, since it was set after building"
+                raise ConfigError("model", problem, hint=_GIVE_FUNCTION)
+    return copied
 
 
 def _describe(model: Any) -> tuple[Any, dict[str, Any], dict[str, Any], list[int]]:
@@ -439,11 +472,9 @@ def _describe(model: Any) -> tuple[Any, dict[str, Any], dict[str, Any], list[int
         return {key: visit(value) for key, value in part.items()}
 
     try:
-        return (
-            saving.deserialize_keras_object,
-            visit(saving.serialize_keras_object(model)),
-            custom,
-            _list_undecayed(model),
-        )
+        config = saving.serialize_keras_object(model)
+        if "optimizer" in (config.get("compile_config") or {}):  # it may have been replaced or changed since
+            config["compile_config"]["optimizer"] = saving.serialize_keras_object(model.optimizer)
+        return saving.deserialize_keras_object, visit(config), custom, _list_undecayed(model)
     except Exception as error:
         raise ConfigError("model", f"Keras cannot copy it: {summary_of(error)}", hint=_GIVE_FUNCTION) from error
