@@ -87,6 +87,8 @@ def update_fault(update: Update | Gradient, like: Tensors) -> str | None:
             name = next((name for name, array in found.items() if not np.isfinite(array).all()), "?")
             is_float16 = name in found and found[name].dtype == np.float16
             hint = " (float16 overflows easily, especially with Adam; try bfloat16 or float32)" if is_float16 else ""
+            if name in like.only("statistics") and np.isinf(like[name]).all():
+                hint = " (it was infinite before, as in an unused observer; leave it out of exchange=)"
             return f"tensor {name!r} holds values that are infinite or not a number{hint}"
     if update.loss is not None and not math.isfinite(update.loss):
         return f"its loss is {update.loss}"

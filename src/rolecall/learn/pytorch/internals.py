@@ -38,6 +38,12 @@ _LIBRARY = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call
 """Its kernels last as long as it does."""
 
 
+def is_rectangular_orthogonal(layer: nn.Module) -> bool:
+    """Return whether a layer is the parametrization of `orthogonal` that truncates its diagonal to integers."""
+    kind = getattr(vars(layer).get("orthogonal_map"), "name", None)
+    return kind == "householder" and layer.shape[-1] != layer.shape[-2]  # type: ignore[index]
+
+
 def count_writes(tensor: torch.Tensor) -> int:
     """Return the number of in-place writes to a tensor, except those through `.data` or `numpy()`."""
     return tensor._version

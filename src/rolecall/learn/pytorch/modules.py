@@ -19,7 +19,13 @@ from torch.nn.parameter import is_lazy
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import PrivateRandom, states
-from rolecall.learn.pytorch.internals import find_uncompiled, has_gradient_hooks, may_be_compiled, name_parameters
+from rolecall.learn.pytorch.internals import (
+    find_uncompiled,
+    has_gradient_hooks,
+    is_rectangular_orthogonal,
+    may_be_compiled,
+    name_parameters,
+)
 
 _INITIAL = 0  # a purpose of a seed
 _ATOMS = frozenset((type(None), bool, int, float, str))
@@ -74,6 +80,7 @@ def copied(module: nn.Module) -> nn.Module:
         raise ConfigError("TorchModel", "a module of torch.jit cannot be copied for training", hint=hint)
     _warn_of_closures(module)
     _warn_of_parameters(module)
+    _warn_of_layers(module)
     kept = (tensor for part in module.modules() for tensor in _tensors(vars(part)) if not tensor.is_leaf)
     return duplicate(module, {id(tensor): tensor.detach().clone() for tensor in kept})
 
@@ -107,6 +114,19 @@ def _warn_of_parameters(module: nn.Module) -> None:
             problem = f"{first!r} and {name!r} share their memory, but are trained separately in the clients' copies"
             warn_once(f"{type(module).__name__}: {problem}. Use one Parameter, and transpose it in forward if needed.")
             return
+
+
+def _warn_of_layers(module: nn.Module) -> None:
+    """Warn of graphs that ignore `train()` and `eval()`, and of parameters that no noise or rounding may touch."""
+    for prefix, layer in module.named_modules():
+        steps = layer.graph.nodes if isinstance(layer, torch.fx.GraphModule) else ()
+        called = (getattr(step.target, "__name__", "") for step in steps if step.op == "call_function")
+        if name := next((name for name in called if "dropout" in name or "batch_norm" in name), None):
+            problem = f"its graph calls {name} in the mode in which it was traced, in both training and tests"
+            warn_once(f"{type(module).__name__}: {problem}. Give the original module, and export the trained one.")
+        if is_rectangular_orthogonal(layer):
+            problem = f"{prefix!r} stores signs on its diagonal, so noise, a lossy codec or weight decay erases rows"
+            warn_once(f"{type(module).__name__}: {problem}. Give orthogonal() orthogonal_map='matrix_exp'.")
 
 
 def _find_enclosed(function: FunctionType, owner: nn.Module) -> Iterator[nn.Parameter]:

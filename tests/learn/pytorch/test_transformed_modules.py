@@ -1,0 +1,69 @@
+"""Modules that torch's own tools have exported, wrapped, parametrized or quantized."""
+
+from __future__ import annotations
+
+import math
+import warnings
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.nn.utils.parametrizations import orthogonal
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.core.notices import forget_warnings
+
+pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
+
+
+@pytest.fixture(autouse=True)
+def new_warnings():
+    forget_warnings()
+
+
+def export(module):
+    return torch.export.export(module, (torch.ones(2, 4),)).module()
+
+
+@pytest.mark.parametrize(
+    ("trace", "layer", "is_fixed"),
+    [
+        (export, nn.Dropout(), True),
+        (export, nn.BatchNorm1d(4), True),
+        (export, nn.ReLU(), False),
+        (torch.fx.symbolic_trace, nn.Dropout(), False),
+    ],
+)
+def test_a_graph_that_ignores_eval_gets_a_warning(trace, layer, is_fixed, caplog):
+    learn.TorchModel(trace(nn.Sequential(nn.Linear(4, 4), layer)))
+    assert ("in the mode in which it was traced" in caplog.text) == is_fixed
+
+
+@pytest.mark.parametrize("outputs", [2, 4])
+def test_a_rectangular_orthogonal_layer_gets_a_warning(outputs, caplog):
+    layer = orthogonal(nn.Linear(4, outputs))
+    learn.TorchModel(layer)
+    with torch.no_grad():
+        layer.parametrizations.weight.original.mul_(0.9999)
+    assert ("stores signs" in caplog.text) == (not layer.weight.any()) == (outputs == 2)
+
+
+def test_a_parameter_with_another_name_in_the_state_is_refused():
+    with pytest.raises(rc.errors.ConfigError, match=r"is called '0\.weight' in state_dict.*torch\.utils\.checkpoint"):
+        learn.TorchModel(nn.Sequential(checkpoint_wrapper(nn.Linear(4, 4))))
+
+
+def test_a_converted_layer_is_refused():
+    with warnings.catch_warnings(action="ignore"):
+        module = nn.Sequential(torch.ao.nn.quantized.dynamic.Linear(4, 4), nn.Linear(4, 2))
+        with pytest.raises(rc.errors.ConfigError, match=r"is quantized.*convert the trained one"):
+            learn.TorchModel(module)
+
+
+def test_an_infinite_buffer_gets_a_hint():
+    params = rc.Tensors({"min_val": np.array(math.inf, np.float32)}, {"min_val": "statistics"})
+    with pytest.raises(learn.InvalidUpdate, match=r"unused observer.*exchange="):
+        learn.validate_updates({"client": learn.Update(params, 1)}, params)
