@@ -55,9 +55,9 @@ class DynamicRegularizer(Objective):
                 gradient += self.alpha * (parameters[name] - start + changes.get(name, 0))
 
     def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:
-        changes = context.state.setdefault(_SUM, {})
+        changes, parameters = context.state.setdefault(_SUM, {}), dict(net.named_parameters(remove_duplicate=False))
         for name, start in context.received_parameters.items():
-            change = net.get_parameter(name).detach().to(start) - start
+            change = parameters[name].detach().to(start) - start
             changes[name] = changes.get(name, 0) + (change.float() if change.element_size() < 4 else change)
 
 

@@ -14,6 +14,7 @@ from torch.nn.utils.parametrizations import orthogonal
 
 import rolecall as rc
 from rolecall import learn
+from rolecall.architectures import allreduce, fedavg, feddyn, moon, scaffold
 from rolecall.core.notices import forget_warnings
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
@@ -51,9 +52,42 @@ def test_a_rectangular_orthogonal_layer_gets_a_warning(outputs, caplog):
     assert ("stores signs" in caplog.text) == (not layer.weight.any()) == (outputs == 2)
 
 
-def test_a_parameter_with_another_name_in_the_state_is_refused():
-    with pytest.raises(rc.errors.ConfigError, match=r"is called '0\.weight' in state_dict.*torch\.utils\.checkpoint"):
-        learn.TorchModel(nn.Sequential(checkpoint_wrapper(nn.Linear(4, 4))))
+def rename(layer):
+    def save(module, state, prefix, metadata):
+        for key in [key for key in state if key.startswith(prefix)]:
+            state[f"{key}_saved"] = state.pop(key)
+
+    def load(module, state, prefix, *rest):
+        for key in [key for key in state if key.startswith(prefix)]:
+            state[key.removesuffix("_saved")] = state.pop(key)
+
+    layer.register_state_dict_post_hook(save)
+    layer.register_load_state_dict_pre_hook(load)
+    return layer
+
+
+@pytest.mark.parametrize("wrap", [checkpoint_wrapper, rename])
+@pytest.mark.parametrize(
+    ("builder", "options"),
+    [
+        (fedavg, {}),
+        (fedavg, {"keep_optimizer": True, "upload": "quantize(8)"}),
+        (allreduce, {}),
+        (scaffold, {}),
+        (feddyn, {}),
+        (moon, {}),
+    ],
+)
+def test_a_module_that_renames_its_state_trains_like_the_plain_one(builder, options, wrap):
+    def run(wrap):
+        torch.manual_seed(0)
+        frozen = nn.Linear(64, 8).requires_grad_(False)
+        module = nn.Sequential(nn.Flatten(), wrap(frozen), wrap(nn.Linear(8, 8)), nn.Tanh(), nn.Linear(8, 10))
+        final = rc.run_sync(builder.app(module, "digits", clients=2, rounds=2, **options), seed=1).final
+        module.load_state_dict(final.torch())
+        return nn.utils.parameters_to_vector(module.parameters())
+
+    assert torch.equal(run(wrap), run(lambda layer: layer))
 
 
 def test_a_converted_layer_is_refused():

@@ -187,17 +187,9 @@ def _parts(module: nn.Module) -> dict[str, Part]:
 
     Raises `ConfigError` for extra state (`get_extra_state`) that is no tensor: it can be neither averaged nor sent.
     """
-    parameters = dict(module.named_parameters(remove_duplicate=False))
-    trained = {name: value.requires_grad for name, value in parameters.items()}
-    values: dict[str, Any] = module.state_dict(keep_vars=True)
-    renamed = {id(value): name for name, value in parameters.items() if trained[name]}
-    for name in values.keys() & parameters.keys():
-        renamed.pop(id(parameters[name]), None)
+    trained = {name: value.requires_grad for name, value in module.named_parameters(remove_duplicate=False)}
+    values: dict[str, Any] = module.state_dict()
     for name, value in values.items():
-        if id(value) in renamed:
-            problem = f"the parameter {renamed[id(value)]!r} is called {name!r} in state_dict()"
-            hint = "Remove the hook or wrapper that renames it; to save memory, call torch.utils.checkpoint in forward"
-            raise ConfigError("TorchModel", problem, hint=hint)
         if "_packed_params" in name or getattr(value, "is_quantized", False):
             hint = "Give the module as it was before `convert` or `quantize_dynamic`, and convert the trained one"
             raise ConfigError("TorchModel", f"entry {name!r} of the module is quantized", hint=hint)

@@ -82,7 +82,7 @@ class FrozenWeights:
             finally:
                 changed.update(_find_changes(frozen, before))
                 for name in changed & weights.keys():
-                    weights[name].copy_(module.get_parameter(name).data)
+                    weights[name].copy_(dict(module.named_parameters())[name].data)
 
     def require_unchanged(self, module: nn.Module) -> None:
         """Raise `CallerError` if rolecall's own loop has changed a parameter in a way that its trial pass did not."""

@@ -247,7 +247,7 @@ def list_own_tables(layer: nn.Module) -> list[Mapping[str, Any]] | None:
 
 def name_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
     """Return `dict(module.named_parameters())`, in a third of its time."""
-    if type(module).named_parameters is not nn.Module.named_parameters:
+    if type(module).named_parameters is not nn.Module.named_parameters or "named_parameters" in vars(module):
         return dict(module.named_parameters())
     found: dict[int, tuple[str, nn.Parameter]] = {}
     for prefix, layer in module.named_modules():

@@ -8,7 +8,7 @@ import inspect
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from types import FunctionType, MethodType
 from typing import Any
 
@@ -82,7 +82,22 @@ def copied(module: nn.Module) -> nn.Module:
     _warn_of_parameters(module)
     _warn_of_layers(module)
     kept = (tensor for part in module.modules() for tensor in _tensors(vars(part)) if not tensor.is_leaf)
-    return duplicate(module, {id(tensor): tensor.detach().clone() for tensor in kept})
+    return _use_state_names(duplicate(module, {id(tensor): tensor.detach().clone() for tensor in kept}))
+
+
+def _use_state_names(module: nn.Module) -> nn.Module:
+    """Have a module list its tensors by their names in `state_dict()`, which `checkpoint_wrapper` and hooks change."""
+    state = module.state_dict(keep_vars=True)
+    keys = {id(value): name for name, value in reversed(state.items())}
+    for method in ("named_parameters", "named_buffers"):
+        named = getattr(module, method)(remove_duplicate=False)
+        if names := {name: keys[id(value)] for name, value in named if name not in state and id(value) in keys}:
+            setattr(module, method, partial(_list_renamed, module, method, names))
+    return module
+
+
+def _list_renamed(module: nn.Module, method: str, names: dict[str, str], *args: Any, **kwargs: Any) -> Iterator[Any]:
+    return ((names.get(name, name), value) for name, value in getattr(type(module), method)(module, *args, **kwargs))
 
 
 def _warn_of_closures(module: nn.Module) -> None:
