@@ -40,8 +40,8 @@ _LIBRARY = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call
 
 def is_rectangular_orthogonal(layer: nn.Module) -> bool:
     """Return whether a layer is the parametrization of `orthogonal` that truncates its diagonal to integers."""
-    kind = getattr(vars(layer).get("orthogonal_map"), "name", None)
-    return kind == "householder" and layer.shape[-1] != layer.shape[-2]  # type: ignore[index]
+    own = vars(layer)
+    return getattr(own.get("orthogonal_map"), "name", None) == "householder" and len(set(own["shape"][-2:])) == 2
 
 
 def count_writes(tensor: torch.Tensor) -> int:

@@ -115,7 +115,7 @@ def _with_fitted_size(element: rc.ElementSpec) -> rc.ElementSpec:
     has_signature = isinstance(make, type | partial) or isfunction(make)
     if not has_signature or "inputs" not in signature_of(cast(Any, make)).parameters:
         return element
-    sized = {**given, "make": make, "options": options}
+    sized: dict[str, Any] = {**given, "make": make, "options": options}
     return structs.replace(element, class_=None, factory=make_sized_model, options=sized)
 
 
