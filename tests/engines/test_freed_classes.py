@@ -16,6 +16,11 @@ from rolecall.architectures.base import CollectiveAggregator, Coordinator, Train
 torch = pytest.importorskip("torch")
 
 
+class Probing(rc.Extension):
+    @rc.service
+    async def probe(self) -> None: ...
+
+
 def run_trial(engine, **options):
     large = np.zeros(3)
 
@@ -39,7 +44,7 @@ def run_trial(engine, **options):
             return change * (1 + large[2])
 
     data = learn.ArrayDataset(np.eye(8, 3, dtype=np.float32), np.arange(8) % 2)
-    parts = {"trainer": Counting, "aggregator": Merging, "transforms": [Scaling()]}
+    parts = {"trainer": rc.RoleSpec(Counting, extensions=[Probing]), "aggregator": Merging, "transforms": [Scaling()]}
     app = fedavg.app(torch.nn.Linear(3, 2), data, test=data, clients=2, rounds=2, **parts)
     app = rc.replace(app, "server/coordinator", rc.RoleSpec(Coordinator, extensions=[Reading]))
     rc.run_sync(app, engine=engine, **options)
@@ -52,3 +57,15 @@ def test_classes_of_a_finished_trial_are_freed(engine, tmp_path):
     first = run_trial(engine, checkpoints=tmp_path)
     gc.collect()
     assert first() is None
+
+
+def test_a_class_that_has_run_can_be_sent_to_the_workers_of_a_search():
+    cloudpickle = pytest.importorskip("cloudpickle")
+
+    class Own(Trainer):
+        pass
+
+    before = cloudpickle.dumps(Own.__rolecall_cache__)
+    data = learn.ArrayDataset(np.eye(8, 3, dtype=np.float32), np.arange(8) % 2)
+    rc.run_sync(fedavg.app(torch.nn.Linear(3, 2), data, test=data, clients=2, rounds=1, trainer=Own))
+    assert cloudpickle.dumps(Own.__rolecall_cache__) == before

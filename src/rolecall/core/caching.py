@@ -65,6 +65,10 @@ class ClassCache:
     def __init__(self) -> None:
         self.results: dict[tuple[object, ...], Any] = {}
 
+    def __reduce__(self) -> tuple[type[ClassCache], tuple[()]]:
+        """Be empty in a copy of the class, such as joblib sends to its workers."""
+        return ClassCache, ()
+
 
 _of_other_classes: Final = ClassCache()
 

@@ -132,12 +132,13 @@ def combined(base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]
     for extension in given:
         if not (isinstance(extension, type) and issubclass(extension, Role)):
             raise DeclarationError(type_name(base), f"the extension {extension!r} is not a role class")
-    return _combine(next((each for each in extensions if not is_packaged(each)), base), base, extensions)
+    owner = max((base, *extensions), key=lambda each: ("<locals>" in each.__qualname__, not is_packaged(each)))
+    return _combine(owner, base, extensions)
 
 
 @cache_in_class
 def _combine(owner: type[Role], base: type[Role], extensions: tuple[type[Role], ...]) -> type[Role]:
-    """Make the combined class, which lasts as long as `owner`."""
+    """Make the combined class, which lasts as long as `owner`, the part that is likely to be freed first."""
     name = "+".join((base.__name__, *(e.__name__ for e in extensions)))
     added = {hook for extension in extensions for hook in _hooks(extension)}
     hooks = {hook: _beside(hook, base, extensions) for hook in _HOOKS if hook in added}

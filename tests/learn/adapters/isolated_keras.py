@@ -455,12 +455,15 @@ class NoisyLoss(keras.Loss):
         return (y + keras.random.normal(keras.ops.shape(y), seed=self.seeds) - predicted[:, 0]) ** 2
 
 
-@pytest.mark.skipif(keras.backend.backend() != "torch", reason="JAX refuses generators that are no part of the model")
 @pytest.mark.parametrize(
     "noisy", [lambda: make_linear("sgd", Sampling()), lambda: make_linear("sgd", loss=NoisyLoss())]
 )
 def test_generators_outside_the_model_follow_the_seed(noisy):
     model = KerasModel(noisy(), copy=False)
+    if keras.backend.backend() == "jax" and isinstance(noisy().layers[0], Sampling):
+        with pytest.raises(ValueError, match="JAX RNG"):  # as in plain Keras
+            model.fit(model.parameters(), TARGETS)
+        return
     first, again, other = (
         model.fit(model.parameters(), TARGETS, epochs=2, batch_size=48, seed=seed).loss for seed in (1, 1, 2)
     )
@@ -567,8 +570,47 @@ class Drifting(layers.Layer):
         return x + self.shift
 
 
-@pytest.mark.skipif(keras.backend.backend() != "torch", reason="one back end is enough")
 def test_a_frozen_layer_that_changes_is_refused():
     model = KerasModel(make_linear("sgd", Drifting(trainable=False)), copy=False)
     with pytest.raises(rc.errors.CallerError, match=r"has changed the tensor '0.*whose part is 'frozen'"):
         model.fit(model.parameters(), TARGETS)
+
+
+def test_a_function_makes_the_same_frozen_weights_for_all_roles():
+    made = []
+
+    def make_drawn():
+        base = layers.Dense(3, trainable=False, kernel_initializer=lambda shape, dtype: keras.random.normal(shape))
+        model = make_linear("sgd", base)
+        made.append(model.get_weights()[0].tobytes())
+        return model
+
+    run(fedavg, make_drawn, TARGETS, clients=4, rounds=1, lr=0.01)
+    assert len(made) > 4 and len(set(made)) == 1
+
+
+def test_loaded_statistics_of_a_normalization_are_used():
+    def make_scaled(sample):
+        scaling = layers.Normalization()
+        scaling.adapt(sample)
+        return make_linear("sgd", scaling, layers.Dense(2))
+
+    def use(model):
+        params = model.parameters()
+        gradient, trained = model.gradient(params, TARGETS).values, model.fit(params, TARGETS).params
+        return [*gradient.values(), *trained.values(), model.evaluate(trained, TARGETS).loss]
+
+    model, other = KerasModel(make_scaled(X)), KerasModel(make_scaled(3 * X + 1))
+    before, loaded = use(model), copy.deepcopy(model)
+    loaded.load(other.whole(other.parameters()))
+    assert_close(use(loaded), use(other))
+    assert_close(use(model), before)
+
+
+def test_a_frozen_base_takes_simulated_time():
+    small, large = (
+        KerasModel(make_linear("sgd", layers.Dense(n, trainable=False), layers.Dense(2, trainable=False)))
+        for n in (2, 200_000)
+    )
+    assert small.parameters().size == large.parameters().size
+    assert large.count_flops(TARGETS) > 1_000 * small.count_flops(TARGETS)

@@ -191,6 +191,8 @@ def test_a_stream_with_one_position_trains_and_tests_like_a_generator(kind):
 class Long(torch.utils.data.IterableDataset):
     """Divides its samples among the workers of a loader."""
 
+    keep_open = True
+
     def __init__(self, noise=0):
         self.noise, self.reads = noise, [0]
 
@@ -206,6 +208,8 @@ class Long(torch.utils.data.IterableDataset):
 
 class Counting(Long):
     """A generator whose position is an attribute."""
+
+    keep_open = False
 
     def __iter__(self):
         self.at = 0
@@ -278,7 +282,7 @@ def test_set_epoch_reaches_a_whole_stream(is_whole, caplog):
     seen = []
 
     class Epochs(torch.utils.data.IterableDataset):
-        epoch = 0
+        epoch, keep_open = 0, True
 
         def set_epoch(self, epoch):
             self.epoch = epoch
@@ -295,7 +299,7 @@ def test_set_epoch_reaches_a_whole_stream(is_whole, caplog):
     test = {"test": ArrayDataset(X, Y)} if is_whole else {}
     rc.run_sync(fedavg.app(TorchModel(linear, train=train), [Epochs()], rounds=3, local_steps=20, **test))
     assert seen == ([1, 2, 3] if is_whole else [0, 0, 0])
-    assert ("has no set_epoch" in caplog.text) != is_whole
+    assert ("set_epoch is hidden" in caplog.text) != is_whole
 
 
 def test_an_empty_batch_is_read_as_no_samples():
@@ -311,3 +315,33 @@ def test_a_shuffled_stream_is_noticed_by_any_single_label(item, caplog):
     for _ in range(2):
         part.fetcher()(np.arange(32))
     assert "its labels differ between passes" in caplog.text
+
+
+def test_a_stream_that_is_reread_from_far_gets_a_warning(caplog):
+    forget_warnings()
+    far = type("Far", (Flow,), {"__iter__": lambda self: iter(range(6_000))})()
+    assert dataset_of(far).fetcher()(np.array([100])) == [100] and not caplog.messages
+    assert dataset_of(far).fetcher()(np.array([5_900])) == [5_900]
+    assert "keep_open = True" in caplog.text
+
+
+def test_a_part_does_not_read_past_the_end_where_a_stream_may_shuffle_itself():
+    class Reversing(Told):
+        order = range(700)
+
+        def __iter__(self):
+            yield from self.order
+            self.order = self.order[::-1]
+
+    part = dataset_of(Reversing()).subset(np.array([0, 699]))
+    assert [part.fetcher()(np.arange(2)) for _ in range(2)] == [[0, 699]] * 2
+
+
+def test_a_log_file_does_not_make_overlapping_passes_restart(tmp_path):
+    flow = Told()
+    with (tmp_path / "log").open("w") as flow.log:
+        readers = [dataset_of(flow).fetcher() for _ in range(2)]
+        for batch in np.split(np.arange(700), 7):
+            for fetch in readers:
+                fetch(batch)
+    assert len(flow.read) == 2

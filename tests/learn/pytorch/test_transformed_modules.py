@@ -101,3 +101,11 @@ def test_an_infinite_buffer_gets_a_hint():
     params = rc.Tensors({"min_val": np.array(math.inf, np.float32)}, {"min_val": "statistics"})
     with pytest.raises(learn.InvalidUpdate, match=r"unused observer.*exchange="):
         learn.validate_updates({"client": learn.Update(params, 1)}, params)
+
+
+def test_a_module_may_override_the_listing_of_its_buffers():
+    class Listing(nn.BatchNorm1d):
+        def named_buffers(self, prefix="", recurse=True):
+            return super().named_buffers(prefix, recurse)
+
+    assert "running_mean" in learn.TorchModel(Listing(2)).parameters()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from functools import partial
 from typing import Any, Final
@@ -34,7 +34,10 @@ from rolecall.learn.data.items import dataset_of, loader_batch_size
 from rolecall.learn.model import Gradient, Score, Trained, require_unchanged
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
+_THREAD_STATE: Final = "keras.src.backend.common.global_state"
 _GIVE_FUNCTION: Final = "Give the builder a top-level function that creates and compiles the model"
+_lock: Final = threading.RLock()
+"""Held by the thread that computes. Models may share frozen weights, which JAX takes away during a step."""
 
 
 def is_keras_model(model: object) -> bool:
@@ -98,10 +101,11 @@ class KerasModel(GradientAdapter):
 
     def _adopt(self, model: Any) -> None:
         keras = _import_keras()
+        if not all(weight.trainable for weight in _list_optimized(model.optimizer)):  # JAX refuses such an optimizer
+            model.optimizer = model.optimizer.from_config(model.optimizer.get_config())
         if not model.optimizer.built:
             model.optimizer.build(model.trainable_weights)
-        _refresh_normalization(model)
-        self._model, self._lock = model, threading.Lock()
+        self._model = model
         self._initial_state = _read_initial_state(model)
         inner = _get_inner_optimizer(model)
         self._copying = [*filter(_copies_weights, getattr(inner, "optimizers", [inner]))]
@@ -110,9 +114,7 @@ class KerasModel(GradientAdapter):
         self._seed_keys = [*map(own.index, own)]  # layers with one seed draw alike, as for an image and its mask
         stateful = (each for each in _walk_layers(model) if isinstance(each, keras.layers.RNN) and each.stateful)
         self._states = keras.tree.flatten([layer.states for layer in stateful])
-        if keras.backend.backend() == "jax":
-            jax = sys.modules["jax"]
-            self._jax_gradient = jax.jit(jax.value_and_grad(partial(_compute_stateless_loss, model), has_aux=True))
+        self._compiled = _CompiledSteps(model)
 
     def parameters(self) -> Tensors:
         """Return the weights that are sent."""
@@ -121,6 +123,10 @@ class KerasModel(GradientAdapter):
     def whole(self, params: Tensors) -> Tensors:
         """Return all weights, in the order of `model.weights`, with `params` in them."""
         return self._params.replace(params)
+
+    def count_flops(self, data: Dataset) -> float:
+        """Estimate the operations of training on one sample: six for each weight, frozen or not."""
+        return 6.0 * self._params.size
 
     def require_gradients(self) -> None:
         """Raise `ConfigError` if the model can only be trained by Keras's own steps."""
@@ -171,12 +177,13 @@ class KerasModel(GradientAdapter):
         """Yield the Keras model with these weights, for this thread alone."""
         with ExitStack() as stack:
             with lent():  # the thread that has the lock needs the random generators to finish
-                stack.enter_context(self._lock)
+                stack.enter_context(_lock)
             if _import_keras().backend.backend() == "torch":
                 from rolecall.learn.pytorch.training import one_thread  # it imports torch
 
                 one_thread()
-            _assign(self._model.weights, self._params.replace(params).values())
+            _assign(self._model.weights, self.whole(params).values())
+            self._compiled.update()
             yield self._model
 
     @contextmanager
@@ -194,7 +201,7 @@ class KerasModel(GradientAdapter):
         optimizer = self._model.optimizer
         _assign(optimizer.variables, choose_state(list(memory.values()) if memory else [], self._initial_state))
         for each in () if memory else self._copying:
-            _assign(each.variables, _build_state(each, vars(each)["_trainable_variables"]))
+            _assign(each.variables, _build_state(each, _list_optimized(each)))
         if self._can_set_lr:
             optimizer.learning_rate = lr
 
@@ -255,7 +262,7 @@ class KerasModel(GradientAdapter):
             trained = [weight.value for weight in model.trainable_weights]
             if keras.backend.backend() == "jax":
                 others = model.non_trainable_variables
-                (loss, state), found = self._jax_gradient(trained, [each.value for each in others], x, y)
+                (loss, state), found = self._compiled.gradient(trained, [each.value for each in others], x, y)
                 _assign(others, state)
             else:
                 from rolecall.learn.pytorch.internals import count_writes  # it imports torch
@@ -279,6 +286,26 @@ class KerasModel(GradientAdapter):
             return self._read_params(params), pack_optimizer(_read(model.optimizer.variables))
 
 
+class _CompiledSteps:
+    """The steps of a model on JAX, in which the statistics of `Normalization` layers are constants."""
+
+    gradient: Any
+
+    def __init__(self, model: Any) -> None:
+        self._model, self._weights = model, [each for layer in _list_normalizations(model) for each in layer.weights]
+        self._statistics: list[bytes] | None = None
+
+    def update(self) -> None:
+        """Compile again if other statistics have been loaded."""
+        if (statistics := [each.tobytes() for each in _read(self._weights)]) == self._statistics:
+            return
+        model, self._statistics = self._model, statistics
+        _refresh_normalization(model)
+        if _import_keras().backend.backend() == "jax":
+            jax, model.train_function, model.test_function = sys.modules["jax"], None, None
+            self.gradient = jax.jit(jax.value_and_grad(partial(_compute_stateless_loss, model), has_aux=True))
+
+
 def adopt_keras_model(model: Any) -> KerasModel:
     """Wrap the model that a function has made for one role; raise `ConfigError` if another role has its weights."""
     adapter = KerasModel(model, copy=False)
@@ -298,16 +325,21 @@ def find_dtype_policy() -> str | None:
     return None if config is None or (name := config.dtype_policy().name) == config.floatx() else str(name)
 
 
-def using_dtype_policy(name: str | None) -> AbstractContextManager[None]:
-    """Have this thread make layers under a policy that `find_dtype_policy` has returned."""
-    if name is None:
-        return nullcontext()
-    return _setting_for_thread("dtype_policy", _import_keras().dtype_policies.get(name))
+@contextmanager
+def making_model(dtype_policy: str | None) -> Iterator[None]:
+    """Have a user's function make the same model in any thread, under a policy from `find_dtype_policy`."""
+    with ExitStack() as stack:
+        if dtype_policy is not None:
+            stack.enter_context(_setting_for_thread("dtype_policy", _import_keras().dtype_policies.get(dtype_policy)))
+        if _THREAD_STATE in sys.modules:
+            stack.enter_context(_setting_for_thread("global_seed_generator", None))
+        _reset_metric_names()
+        yield
 
 
 @contextmanager
 def _setting_for_thread(name: str, value: object) -> Iterator[None]:
-    state = sys.modules["keras.src.backend.common.global_state"]
+    state = sys.modules[_THREAD_STATE]
     before = state.get_global_attribute(name)
     state.set_global_attribute(name, value)
     try:
@@ -316,12 +348,12 @@ def _setting_for_thread(name: str, value: object) -> Iterator[None]:
         state.set_global_attribute(name, before)
 
 
-def reset_metric_names() -> None:
+def _reset_metric_names() -> None:
     """Make Keras number unnamed metrics from the start, or each client's model would call its `AUC()` differently.
 
     The public `clear_session` would also reset the user's settings, and the names of layers, which must be unique.
     """
-    state, naming = (sys.modules.get(f"keras.src.{name}") for name in ("backend.common.global_state", "utils.naming"))
+    state, naming = sys.modules.get(_THREAD_STATE), sys.modules.get("keras.src.utils.naming")
     if state and naming and (counts := state.get_global_attribute("object_name_uids")):
         kinds = [_import_keras().Metric]
         for kind in kinds:
@@ -358,9 +390,13 @@ def _read_initial_state(model: Any) -> list[Any]:
     """Return the state of a model's optimizer before its first step; a loaded model comes with a used one."""
     optimizer = model.optimizer
     if _read([optimizer.iterations])[0]:
-        weights = vars(optimizer).get("_trainable_variables") or model.trainable_weights  # some may be frozen by now
-        return _build_state(optimizer, weights)
+        return _build_state(optimizer, _list_optimized(optimizer) or model.trainable_weights)
     return _read(optimizer.variables)
+
+
+def _list_optimized(optimizer: Any) -> list[Any]:
+    """Return the weights that an optimizer has been built for."""
+    return [*vars(optimizer).get("_trainable_variables", ())]
 
 
 def _build_state(optimizer: Any, weights: list[Any]) -> list[Any]:
@@ -417,10 +453,13 @@ def _list_parts(model: Any) -> list[Any]:
     return [parts[id(weight)] for weight in model.weights]
 
 
+def _list_normalizations(model: Any) -> list[Any]:
+    return [layer for layer in _walk_layers(model) if isinstance(layer, _import_keras().layers.Normalization)]
+
+
 def _refresh_normalization(model: Any) -> None:
-    for layer in _walk_layers(model):
-        if isinstance(layer, _import_keras().layers.Normalization):
-            layer.finalize_state()  # it computes with copies of its weights
+    for layer in _list_normalizations(model):
+        layer.finalize_state()  # it computes with copies of its weights
 
 
 def _get_inner_optimizer(model: Any) -> Any:

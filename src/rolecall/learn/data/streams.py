@@ -6,6 +6,7 @@ import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
+from io import IOBase
 from itertools import islice
 from typing import Any, Final, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -24,9 +25,9 @@ WINDOW: Final = 256
 _MOST: Final = 10_000_000
 _END: Final = object()
 _WATCHED: Final = 32
-_KEPT: Final = 32
-"""How many passes stay open between rounds; each holds samples, and perhaps a file."""
+_FAR: Final = 20 * WINDOW
 _get_kept: Final = per_run(WeakKeyDictionary["SampleStream", "_Pass"])
+"""The passes that stay open between rounds. Only the user knows whether a source allows that: see `keep_open`."""
 _latest: Final = WeakValueDictionary[int, "_Pass"]()
 """The pass that was begun last, by the `id` of its source."""
 _measured: Final = WeakValueDictionary[int, Any]()
@@ -43,7 +44,7 @@ class SampleStream:
     def __init__(self, source: Iterable[Any], chosen: Indices | None = None) -> None:
         self.source = source
         self._chosen = np.arange(_length(source)) if chosen is None else chosen
-        self._total = len(self._chosen)
+        self._total, self._epochs_set = len(self._chosen), 0
 
     def __len__(self) -> int:
         return len(self._chosen)
@@ -62,8 +63,8 @@ class SampleStream:
     def set_epoch(self, epoch: int) -> None:
         """Call that method of the source, whose open passes then have the wrong order."""
         getattr(self.source, "set_epoch")(epoch)  # noqa: B009
-        if (latest := _latest.pop(id(self.source), None)) is not None:
-            latest.is_outdated = True
+        self._epochs_set += 1
+        _get_kept().pop(self, None)
 
     def opened(self) -> Callable[[Sequence[int]], list[Any]]:
         """Return a function that gives samples by their numbers.
@@ -72,35 +73,37 @@ class SampleStream:
         So it does when a short stream begins its next epoch, whose random transforms must be applied anew.
         """
         current: _Pass | None = None
-        served, rereads = set[int](), 2.0
+        served, rereads, epochs_set = set[int](), 2.0, self._epochs_set
 
         def fetch(numbers: Sequence[int]) -> list[Any]:
-            nonlocal current, rereads
+            nonlocal current, rereads, epochs_set
             if not numbers:
                 return []
-            if current is None and (kept := _get_kept().get(self)) is not None and kept.may_continue:
-                current = kept
+            if current is None or epochs_set != self._epochs_set:
+                current, epochs_set = self._find_kept(min(numbers)), self._epochs_set
             rereads += 2 * len(numbers) / len(self)  # enough for each epoch, but not for each draw with replacement
             is_repeated = rereads >= 1 and not served.isdisjoint(numbers)
             if current is None or not current.reaches(min(numbers)) or (current.first == 0 and is_repeated):
-                current, rereads = _Pass(self.source, self._chosen, self._total), rereads - 1
+                current, rereads = _Pass(self.source, self._chosen, self.is_part), rereads - 1
                 served.clear()
             if current.first == 0:
                 served.update(numbers)
             rows = current.read(numbers)
             self._watch_order(numbers, rows)
-            self._keep(current)
+            if current.first and getattr(self.source, "keep_open", None) is True:
+                _get_kept()[self] = current
             return rows
 
         return fetch
 
-    def _keep(self, current: _Pass) -> None:
-        """Keep a pass for the next round, which would otherwise skip all samples up to its own."""
-        kept = _get_kept()
-        if not (current.first and current.may_continue):
-            kept.pop(self, None)
-        elif self in kept or len(kept) < _KEPT:
-            kept[self] = current
+    def _find_kept(self, number: int) -> _Pass | None:
+        """Return the pass of an earlier round if it can serve a job that begins at this sample."""
+        if (kept := _get_kept().get(self)) is not None and kept.may_continue and kept.reaches(number):
+            return kept
+        if number > _FAR and not hasattr(self.source, "keep_open"):
+            problem = f"dataset {type(self.source).__name__!r}: each round rereads it from the start, which gets slow"
+            warn_once(f"{problem}. If its passes are independent of each other, set its attribute keep_open = True.")
+        return None
 
     def _watch_order(self, numbers: Sequence[int], rows: list[Any]) -> None:
         """Warn if a sample has another label than in an earlier pass; random transforms change only its inputs."""
@@ -117,28 +120,21 @@ class SampleStream:
 class _Pass:
     """One iteration over the `chosen` samples of a source; it holds the last ones, from number `first`."""
 
-    def __init__(self, source: Iterable[Any], chosen: Indices, total: int) -> None:
-        self._source, self._chosen, self._total = source, chosen, total
+    def __init__(self, source: Iterable[Any], chosen: Indices, is_part: bool) -> None:
+        self._source, self._chosen, self._is_part = source, chosen, is_part
         self._rows: Iterator[Any] = (row for row in source)  # `islice` calls `iter`, which may rewind an iterator
         self._held, self.first, self._position = list[Any](), 0, 0
-        self._pid, self._has_drawn, self.is_outdated = os.getpid(), False, False
-        self._last_unread = set(range(len(chosen))[-WINDOW:])  # a finished pass is not worth its memory
+        self._pid, self._has_drawn = os.getpid(), False
         _latest[id(source)] = self
-
-    @property
-    def _is_latest(self) -> bool:
-        return _latest.get(id(self._source)) is self
 
     @property
     def may_continue(self) -> bool:
         """Whether another job would get from this pass what a new one gives it, as it must after a resume."""
-        is_own = self._is_latest and self._pid == os.getpid() and not _holds_position(self._source)
-        return is_own and bool(self._last_unread) and not self._has_drawn
+        return self._pid == os.getpid() and not self._has_drawn
 
     def reaches(self, number: int) -> bool:
         """Return whether a sample is held or still to come."""
-        is_moved = not self._is_latest and _holds_position(self._source)
-        return number >= self.first and not (is_moved or self.is_outdated)
+        return number >= self.first and (_latest.get(id(self._source)) is self or not _holds_position(self._source))
 
     def read(self, numbers: Sequence[int]) -> list[Any]:
         """Return samples that the pass reaches."""
@@ -150,7 +146,6 @@ class _Pass:
                 forgotten = min(WINDOW, least - self.first)
                 self._held, self.first = self._held[forgotten:], self.first + forgotten
         self._has_drawn = had_drawn or marks != mark_generators()
-        self._last_unread.difference_update(numbers)
         return [self._held[number - self.first] for number in numbers]
 
     def _read_next(self) -> Any:
@@ -160,14 +155,15 @@ class _Pass:
             problem = f"dataset {name!r}: it ended before sample {position + 1:,}"
             raise CallerError(f"{problem}. It must yield len() samples, and the same ones in each pass.")
         self._position = position + 1
-        if self._position == self._total and _exceeds_length(self._source, self._rows):
-            problem = f"dataset {name!r}: it has more samples than its len(), {self._total:,}, and they are never used"
+        # What follows the last sample may shuffle the source, which would mix its parts.
+        if not self._is_part and self._position == len(self._chosen) and _exceeds_length(self._source, self._rows):
+            problem = f"dataset {name!r}: it has more samples than its len(), {position + 1:,}, and they are never used"
             warn_once(f"{problem}. Return the number of samples, not of batches; for a long stream, use local_steps.")
         return row
 
 
 def _exceeds_length(source: Iterable[Any], rows: Iterator[Any]) -> bool:
-    """Read past the length of a source, but only once: what follows its last sample may shuffle it."""
+    """Return whether a source has a further sample; it is asked only once."""
     if not isinstance(source, Sized) or id(source) in _measured:
         return False
     _measured[id(source)] = source
@@ -176,8 +172,9 @@ def _exceeds_length(source: Iterable[Any], rows: Iterator[Any]) -> bool:
 
 
 def _holds_position(source: Any) -> bool:
-    """Return whether a source is an iterator or has one, such as an open file, which all its passes then move."""
-    return any(isinstance(each, Iterator) for each in (source, *getattr(source, "__dict__", {}).values()))
+    """Return whether a source is its own iterator or reads a file that it keeps open: all passes move that."""
+    files = (each for each in getattr(source, "__dict__", {}).values() if isinstance(each, IOBase))
+    return isinstance(source, Iterator) or any(not file.closed and file.readable() for file in files)
 
 
 def _find_label(row: Any) -> float | None:

@@ -266,8 +266,8 @@ class _StreamSamples(TorchData[Any]):
         if name == "set_epoch" and hasattr((stream := self._all.items).source, name):
             if not stream.is_part:
                 return stream.set_epoch
-            problem = "a part of it has no set_epoch, since another order would mix partitions and held-out samples"
-            warn_once(f"dataset {self._all.name!r}: {problem}. Give each client a stream of its own, and test=.")
+            problem = "its set_epoch is hidden, since another order would mix partitions and held-out samples"
+            warn_once(f"dataset {self._all.name!r}: {problem}. Give test= and one stream for each client.")
         return self._data.attribute(name)
 
     def __getitem__(self, index: int) -> Any:

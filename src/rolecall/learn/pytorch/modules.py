@@ -90,7 +90,7 @@ def _use_state_names(module: nn.Module) -> nn.Module:
     state = module.state_dict(keep_vars=True)
     keys = {id(value): name for name, value in reversed(state.items())}
     for method in ("named_parameters", "named_buffers"):
-        named = getattr(module, method)(remove_duplicate=False)
+        named = getattr(nn.Module, method)(module, remove_duplicate=False)  # an override may lack the keyword
         if names := {name: keys[id(value)] for name, value in named if name not in state and id(value) in keys}:
             setattr(module, method, partial(_list_renamed, module, method, names))
     return module

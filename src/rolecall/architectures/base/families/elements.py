@@ -39,8 +39,7 @@ from rolecall.learn.adapters.keras_model import (
     adopt_keras_model,
     find_dtype_policy,
     is_keras_model,
-    reset_metric_names,
-    using_dtype_policy,
+    making_model,
 )
 from rolecall.learn.data.classes import align_data, name_test_sets, read_site
 from rolecall.learn.data.held_out import match_held_out
@@ -93,8 +92,7 @@ def made_model(make: Any, seed: int = 0, dtype_policy: str | None = None) -> Mod
     if (isinstance(make, type) or hasattr(make, "state_dict")) and not hasattr(make, "compile_from_config"):
         return TorchModel(make, seed=seed)
     # These draws give the weights that a class would have from `TorchModel`.
-    with PrivateRandom.of_purpose(seed, 0).drawing(once=True), using_dtype_policy(dtype_policy):
-        reset_metric_names()
+    with PrivateRandom.of_purpose(seed, 0).drawing(once=True), making_model(dtype_policy):
         made = _adapt(make(), adopt_keras_model)
     return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
 
