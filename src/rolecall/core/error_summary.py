@@ -18,10 +18,11 @@ def summarize_for_others(error: BaseException) -> str:
 
 
 def guard_reader(read: Callable[..., T]) -> Callable[..., T]:
-    """Return a function that reads data, whose errors stay in a site's log: libraries quote what they cannot parse."""
+    """Return a function that reads data, whose errors stay in a site's log: libraries quote what they cannot parse.
+
+    A `StopIteration` is replaced everywhere, since the loop over the batches would take it for their end.
+    """
     policy = get_site_policy()
-    if not policy.is_site or policy.is_private:  # a private site withholds every error
-        return read
 
     def guarded(*args: Any, **options: Any) -> T:
         try:
@@ -29,6 +30,10 @@ def guard_reader(read: Callable[..., T]) -> Callable[..., T]:
         except (RolecallError, OSError, ImportError, IndexError, MemoryError):
             raise
         except Exception as error:
+            if not policy.is_site or policy.is_private:  # a private site withholds every error
+                if not isinstance(error, StopIteration):
+                    raise
+                raise RolecallError("reading the data raised StopIteration. Give `next` a default.") from error
             kind, text = type(error).__name__, withhold_text(summary_of(error), traceback_of(error), site="site")
         raise RolecallError(f"reading the data raised {kind}: {text}")
 

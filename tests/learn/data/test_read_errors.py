@@ -1,0 +1,39 @@
+"""Errors that a user's dataset raises while it is read."""
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.errors import ApplicationFailed
+
+
+class Samples(Dataset):
+    def __init__(self, exhausted_at=None):
+        self.inputs = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
+        self.targets, self.exhausted_at = (self.inputs[:, 0] > 0).long(), exhausted_at
+
+    def __len__(self):
+        return len(self.inputs)
+
+    def __getitem__(self, index):
+        if index == self.exhausted_at:
+            next(iter(()))
+        return self.inputs[index], self.targets[index]
+
+
+def collate_nothing(rows):
+    return next(row for row in rows if row is None)
+
+
+@pytest.mark.parametrize("test", [Samples(77), DataLoader(Samples(), 8, collate_fn=collate_nothing)])
+def test_stop_iteration_in_test_data_is_named(test):
+    with pytest.raises(ApplicationFailed, match="reading the data raised StopIteration"):
+        rc.run_sync(fedavg.app(nn.Linear(4, 2), Samples(), test=test, clients=2, rounds=1), seed=1)
+
+
+def test_stop_iteration_in_training_data_is_named(caplog):
+    rc.run_sync(fedavg.app(nn.Linear(4, 2), [Samples(), Samples(77)], test=Samples(), rounds=1), seed=1)
+    assert "reading the data raised StopIteration" in caplog.text
