@@ -454,19 +454,14 @@ def _require_frozen(params: Tensors, trained: Trained) -> Trained:
         one.signature for one in params.spec
     ]:
         return trained
-    require_unchanged(given.only("frozen"), after)
-    update = msgspec.structs.replace(trained.update, params=after.of_spec(params.spec, "the trained model"))
-    return msgspec.structs.replace(trained, update=update)
-
-
-def require_unchanged(frozen: Tensors, after: Tensors) -> None:
-    """Raise `CallerError` if a frozen tensor has another value after training."""
-    for name, before in frozen.items():
+    for name, before in given.only("frozen").items():
         if after[name].tobytes() != before.tobytes():
             raise CallerError(
                 f"training has changed the tensor {name!r}, whose part is 'frozen', so the change would be lost. Give "
                 "it the part 'trained'. If the part comes from a checkpoint, start a new run from the saved model."
             )
+    update = msgspec.structs.replace(trained.update, params=after.of_spec(params.spec, "the trained model"))
+    return msgspec.structs.replace(trained, update=update)
 
 
 def training(model: Parametric, params: Tensors, data: Dataset, **settings: Any) -> Callable[[], Trained]:

@@ -14,7 +14,7 @@ from keras import layers
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import allreduce, ditto, dpsgd, fedavg, fedprox, hermes, scaffold, selsync, ssp
+from rolecall.architectures import allreduce, ditto, dpsgd, fedavg, fedprox, fedsgd, hermes, scaffold, selsync, ssp
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import KerasModel
 from tests.learn.adapters.common import (
@@ -547,9 +547,9 @@ def make_tuned(how):
 
 @pytest.mark.parametrize("builder", [fedavg, allreduce, dpsgd])
 @pytest.mark.parametrize("how", ["layer", "lora"])
-def test_frozen_weights_are_not_sent_but_are_in_the_result(how, builder, tmp_path):
+def test_frozen_weights_stay_as_they_are(how, builder, tmp_path):
     net = make_tuned(how)
-    assert KerasModel(net).parameters().size == sum(math.prod(each.shape) for each in net.trainable_weights)
+    assert {entry.part for entry in KerasModel(net).parameters().spec} == {"trained", "frozen"}
     settings = {"clients": 2, "batch_size": 48} | ({} if builder is allreduce else {"local_steps": 1})
     given = {"data": [TARGETS, TARGETS], "test": TARGETS, **settings}
     rc.run_sync(builder.app(lambda: make_tuned(how), rounds=1, **given), seed=1, checkpoints=tmp_path)
@@ -571,9 +571,8 @@ class Drifting(layers.Layer):
 
 
 def test_a_frozen_layer_that_changes_is_refused():
-    model = KerasModel(make_linear("sgd", Drifting(trainable=False)), copy=False)
-    with pytest.raises(rc.errors.CallerError, match=r"has changed the tensor '0.*whose part is 'frozen'"):
-        model.fit(model.parameters(), TARGETS)
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"has changed the tensor '0.*whose part is 'frozen'"):
+        run(fedavg, lambda: make_linear("sgd", Drifting(trainable=False)), TARGETS, rounds=1)
 
 
 def test_a_function_makes_the_same_frozen_weights_for_all_roles():
@@ -602,15 +601,52 @@ def test_loaded_statistics_of_a_normalization_are_used():
 
     model, other = KerasModel(make_scaled(X)), KerasModel(make_scaled(3 * X + 1))
     before, loaded = use(model), copy.deepcopy(model)
-    loaded.load(other.whole(other.parameters()))
+    loaded.load(other.parameters())
     assert_close(use(loaded), use(other))
     assert_close(use(model), before)
 
 
-def test_a_frozen_base_takes_simulated_time():
-    small, large = (
-        KerasModel(make_linear("sgd", layers.Dense(n, trainable=False), layers.Dense(2, trainable=False)))
-        for n in (2, 200_000)
-    )
-    assert small.parameters().size == large.parameters().size
-    assert large.count_flops(TARGETS) > 1_000 * small.count_flops(TARGETS)
+def test_all_roles_compute_with_the_frozen_weights_of_the_server():
+    generator = np.random.default_rng(0)
+
+    def make_drawn():
+        model = make_linear(keras.optimizers.SGD(0.01), layers.Dense(3, trainable=False))
+        model.layers[0].kernel.assign(generator.normal(size=(4, 3)))
+        return model
+
+    history = run(fedavg, make_drawn, TARGETS, clients=2, rounds=3, batch_size=48)
+    model = make_drawn()
+    model.layers[0].kernel.assign(np.array(history.final["0.kernel"]))
+    model.fit(X, TARGETS.y.copy(), epochs=3, batch_size=48, verbose=0)
+    exported = KerasModel(make_drawn()).export(history.states["server/coordinator"].params)
+    assert_close(exported.get_weights(), model.get_weights())
+
+
+class Centering(layers.Layer):
+    def build(self, shape):
+        self.mean = self.add_weight((4,), "zeros", name="mean")
+        self.mean.trainable = False
+
+    def call(self, x, training=False):
+        if training:
+            self.mean.assign(keras.ops.mean(x, 0))
+        return x - self.mean
+
+
+@pytest.mark.parametrize("builder", [fedavg, fedsgd])
+def test_a_weight_that_is_made_non_trainable_later_may_hold_statistics(builder):
+    history = run(builder, lambda: make_linear("sgd", Centering()), TARGETS, clients=1, rounds=1, batch_size=48)
+    assert_close([history.final["0.mean"]], [X.mean(0)])
+
+
+def test_freezing_after_the_optimizer_is_built_keeps_its_exclusions_from_decay():
+    def make_decayed():
+        optimizer = keras.optimizers.SGD(0.1, weight_decay=5.0)
+        optimizer.exclude_from_weight_decay(var_names=["gamma"])
+        model = make_linear(optimizer, layers.Dense(4), layers.LayerNormalization())
+        optimizer.build(model.trainable_weights)
+        model.layers[0].trainable = False
+        return model
+
+    history = run(fedavg, make_decayed, TARGETS, clients=1, rounds=1, batch_size=48)
+    assert_close([history.final["2.gamma"]], [np.ones(4)])  # the last kernel is zero, and so is this gradient

@@ -31,7 +31,7 @@ from rolecall.learn.adapters.base import (
 )
 from rolecall.learn.data.dataset import Dataset, to_numpy
 from rolecall.learn.data.items import dataset_of, loader_batch_size
-from rolecall.learn.model import Gradient, Score, Trained, require_unchanged
+from rolecall.learn.model import Gradient, Score, Trained
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
 _THREAD_STATE: Final = "keras.src.backend.common.global_state"
@@ -48,8 +48,8 @@ def is_keras_model(model: object) -> bool:
 class KerasModel(GradientAdapter):
     """Trains a compiled Keras model with its own optimizer, loss and metrics. Builders apply it by themselves.
 
-    The parameters are `model.weights` without the frozen ones, which `whole` adds. With `copy=False`, it trains in
-    `model` itself, which then need not be serializable.
+    The parameters are in the order of `model.weights`. With `copy=False`, it trains in `model` itself, which then
+    need not be serializable.
     """
 
     def __init__(self, model: Any, *, copy: bool = True) -> None:
@@ -89,9 +89,8 @@ class KerasModel(GradientAdapter):
                     weight.trainable = entry.part == "trained"
                 with _import_keras().saving.custom_object_scope(custom):
                     model.compile_from_config(config["compile_config"])
-                    if undecayed:  # only an optimizer that is not yet built accepts exclusions
-                        model.optimizer = model.optimizer.from_config(model.optimizer.get_config())
-                        _get_inner_optimizer(model).exclude_from_weight_decay([model.weights[at] for at in undecayed])
+                    if undecayed:
+                        _renew_optimizer(model, undecayed)
             if not model.compiled:
                 raise ValueError("it overrides `compile`")
             _assign(model.weights, self._params.values())
@@ -101,8 +100,8 @@ class KerasModel(GradientAdapter):
 
     def _adopt(self, model: Any) -> None:
         keras = _import_keras()
-        if not all(weight.trainable for weight in _list_optimized(model.optimizer)):  # JAX refuses such an optimizer
-            model.optimizer = model.optimizer.from_config(model.optimizer.get_config())
+        if keras.backend.backend() == "jax" and not all(each.trainable for each in _list_optimized(model.optimizer)):
+            _renew_optimizer(model, _list_undecayed(model))  # JAX refuses one with state for frozen weights
         if not model.optimizer.built:
             model.optimizer.build(model.trainable_weights)
         self._model = model
@@ -115,18 +114,6 @@ class KerasModel(GradientAdapter):
         stateful = (each for each in _walk_layers(model) if isinstance(each, keras.layers.RNN) and each.stateful)
         self._states = keras.tree.flatten([layer.states for layer in stateful])
         self._compiled = _CompiledSteps(model)
-
-    def parameters(self) -> Tensors:
-        """Return the weights that are sent."""
-        return self._params.only("trained", "statistics", "counter")
-
-    def whole(self, params: Tensors) -> Tensors:
-        """Return all weights, in the order of `model.weights`, with `params` in them."""
-        return self._params.replace(params)
-
-    def count_flops(self, data: Dataset) -> float:
-        """Estimate the operations of training on one sample: six for each weight, frozen or not."""
-        return 6.0 * self._params.size
 
     def require_gradients(self) -> None:
         """Raise `ConfigError` if the model can only be trained by Keras's own steps."""
@@ -182,7 +169,7 @@ class KerasModel(GradientAdapter):
                 from rolecall.learn.pytorch.training import one_thread  # it imports torch
 
                 one_thread()
-            _assign(self._model.weights, self.whole(params).values())
+            _assign(self._model.weights, self._params.replace(params).values())
             self._compiled.update()
             yield self._model
 
@@ -205,19 +192,15 @@ class KerasModel(GradientAdapter):
         if self._can_set_lr:
             optimizer.learning_rate = lr
 
-    def _read_params(self, like: Tensors) -> Tensors:
-        """Return the present values of the weights in `like`."""
-        weights = dict(zip(self._params, self._model.weights, strict=True))
-        return like.replace(Tensors(dict(zip(like, _read(map(weights.get, like)), strict=True))))
+    def _read_params(self) -> Tensors:
+        return self._params.replace(Tensors(dict(zip(self._params, _read(self._model.weights), strict=True))))
 
-    def _finalize_params(self, like: Tensors, steps: int, resumed: Tensors | None) -> Tensors:
+    def _finalize_params(self, steps: int, resumed: Tensors | None) -> Tensors:
         if resumed and steps == 1 and _get_inner_optimizer(self._model).use_ema:
             problem = "use_ema replaces the weights by their average after each step here, which slows training"
             warn_once(f"KerasModel: {problem}. Remove it, or make many steps in each round.")
         self._model.optimizer.finalize_variable_values(self._model.trainable_weights)  # as `fit` does, for `use_ema`
-        frozen = self.whole(like).only("frozen")
-        require_unchanged(frozen, self._read_params(frozen))
-        return self._read_params(like)
+        return self._read_params()
 
     def _run(
         self,
@@ -234,7 +217,7 @@ class KerasModel(GradientAdapter):
             found = super()._run(params, batches, lr, memory, mu, control)
             with self._holding(found.params):
                 self._set_optimizer(lr, found.memory)
-                return found._replace(params=self._finalize_params(params, len(found.losses), memory))
+                return found._replace(params=self._finalize_params(len(found.losses), memory))
         losses: list[tuple[float, int]] = []
         with self._holding(params) as model:
             self._set_optimizer(lr, memory)
@@ -250,7 +233,7 @@ class KerasModel(GradientAdapter):
                 _clear_gradients(model)
             scale = getattr(model.optimizer, "dynamic_scale", None)
             is_lowered = scale is not None and bool(_read([scale])[0] < model.optimizer.initial_scale)
-            params = self._finalize_params(params, len(losses), memory)
+            params = self._finalize_params(len(losses), memory)
             memory = pack_optimizer(_read(model.optimizer.variables))
             return AdapterRun(params, memory, losses, has_overflowed=is_lowered)
 
@@ -273,7 +256,7 @@ class KerasModel(GradientAdapter):
                     problem = "a layer such as SpectralNormalization assigns to trained weights, which is lost here"
                     warn_once(f"KerasModel: {problem}. Use an architecture that only averages models, such as fedavg.")
                 found = sys.modules["torch"].autograd.grad(loss, trained, materialize_grads=True)
-            buffers = self._read_params(self._params.only("statistics", "counter"))
+            buffers = self._read_params().only("statistics", "counter")
         values = Tensors(dict(zip(self._params.only("trained"), _read(found), strict=True)))
         return Gradient((params * 0).replace(values), len(batch.y), float(_read([loss])[0]), buffers)
 
@@ -283,7 +266,7 @@ class KerasModel(GradientAdapter):
         with self._holding(params) as model:
             self._set_optimizer(lr, memory)
             model.optimizer.apply(gradients, model.trainable_weights)
-            return self._read_params(params), pack_optimizer(_read(model.optimizer.variables))
+            return self._read_params(), pack_optimizer(_read(model.optimizer.variables))
 
 
 class _CompiledSteps:
@@ -309,7 +292,7 @@ class _CompiledSteps:
 def adopt_keras_model(model: Any) -> KerasModel:
     """Wrap the model that a function has made for one role; raise `ConfigError` if another role has its weights."""
     adapter = KerasModel(model, copy=False)
-    for weight, entry in zip(model.weights, adapter.whole(adapter.parameters()).spec, strict=True):
+    for weight, entry in zip(model.weights, adapter.parameters().spec, strict=True):
         if entry.part == "frozen":
             continue
         if getattr(weight, "_is_adopted", False):
@@ -445,10 +428,9 @@ def _list_parts(model: Any) -> list[Any]:
     for layer in _walk_layers(model):
         is_constant = not layer.trainable or isinstance(layer, _import_keras().layers.Normalization)
         is_constant |= getattr(layer, "quantization_mode", None) in ("int4", "int8")
-        made_to_train = {*map(id, vars(layer).get("_trainable_variables", ()))}  # LoRA freezes single weights
+        is_constant |= getattr(layer, "lora_enabled", False)
         for weight in layer.weights:
-            is_frozen = is_constant or id(weight) in made_to_train
-            parts[id(weight)] = "frozen" if is_frozen else "statistics" if "float" in weight.dtype else "counter"
+            parts[id(weight)] = "frozen" if is_constant else "statistics" if "float" in weight.dtype else "counter"
     parts |= {id(weight): "trained" for weight in model.trainable_weights}
     return [parts[id(weight)] for weight in model.weights]
 
@@ -471,6 +453,13 @@ def _list_undecayed(model: Any) -> list[int]:
     private = vars(_get_inner_optimizer(model))
     ids, names = private.get("_exclude_from_weight_decay", ()), private.get("_exclude_from_weight_decay_pattern")
     return [at for at, weight in enumerate(model.weights) if id(weight) in ids or (names and names.search(weight.name))]
+
+
+def _renew_optimizer(model: Any, undecayed: list[int]) -> None:
+    """Give a model an optimizer of the same kind that is not yet built; only such a one accepts exclusions."""
+    model.optimizer = model.optimizer.from_config(model.optimizer.get_config())
+    if undecayed:
+        _get_inner_optimizer(model).exclude_from_weight_decay([model.weights[at] for at in undecayed])
 
 
 def _require_same_rules(model: Any, copied: Any) -> Any:
