@@ -1,5 +1,7 @@
 """Errors that a user's dataset raises while it is read."""
 
+from __future__ import annotations
+
 import pytest
 import torch
 from torch import nn

@@ -269,12 +269,14 @@ def test_the_workers_of_a_loader_read_the_same_samples():
     assert run(2) == run(0)
 
 
-def test_a_length_that_is_too_small_gets_a_warning(caplog):
-    MODEL.evaluate(MODEL.parameters(), dataset_of(Told()))
-    assert not caplog.messages
-    batches = type("Batches", (Flow,), {"__len__": lambda self: 22})()
-    MODEL.evaluate(MODEL.parameters(), dataset_of(batches))
-    assert "'Batches': it has more samples than its len(), 22" in caplog.text
+def test_a_stream_is_not_read_beyond_its_length():
+    class Unfinished(Told):
+        def __iter__(self):
+            yield from super().__iter__()
+            raise ValueError("a blank last line")
+
+    found, expected = (MODEL.evaluate(MODEL.parameters(), dataset_of(kind())) for kind in (Unfinished, Told))
+    assert found == expected
 
 
 @pytest.mark.parametrize("is_whole", [True, False])

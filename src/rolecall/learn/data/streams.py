@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from io import IOBase
 from itertools import islice
@@ -30,7 +30,6 @@ _get_kept: Final = per_run(WeakKeyDictionary["SampleStream", "_Pass"])
 """The passes that stay open between rounds. Only the user knows whether a source allows that: see `keep_open`."""
 _latest: Final = WeakValueDictionary[int, "_Pass"]()
 """The pass that was begun last, by the `id` of its source."""
-_measured: Final = WeakValueDictionary[int, Any]()
 _first_labels: Final = WeakKeyDictionary["SampleStream", dict[int, float]]()
 """The labels that the first samples of a part had in its first pass."""
 
@@ -84,7 +83,7 @@ class SampleStream:
             rereads += 2 * len(numbers) / len(self)  # enough for each epoch, but not for each draw with replacement
             is_repeated = rereads >= 1 and not served.isdisjoint(numbers)
             if current is None or not current.reaches(min(numbers)) or (current.first == 0 and is_repeated):
-                current, rereads = _Pass(self.source, self._chosen, self.is_part), rereads - 1
+                current, rereads = _Pass(self.source, self._chosen), rereads - 1
                 served.clear()
             if current.first == 0:
                 served.update(numbers)
@@ -120,8 +119,8 @@ class SampleStream:
 class _Pass:
     """One iteration over the `chosen` samples of a source; it holds the last ones, from number `first`."""
 
-    def __init__(self, source: Iterable[Any], chosen: Indices, is_part: bool) -> None:
-        self._source, self._chosen, self._is_part = source, chosen, is_part
+    def __init__(self, source: Iterable[Any], chosen: Indices) -> None:
+        self._source, self._chosen = source, chosen
         self._rows: Iterator[Any] = (row for row in source)  # `islice` calls `iter`, which may rewind an iterator
         self._held, self.first, self._position = list[Any](), 0, 0
         self._pid, self._has_drawn = os.getpid(), False
@@ -155,20 +154,7 @@ class _Pass:
             problem = f"dataset {name!r}: it ended before sample {position + 1:,}"
             raise CallerError(f"{problem}. It must yield len() samples, and the same ones in each pass.")
         self._position = position + 1
-        # What follows the last sample may shuffle the source, which would mix its parts.
-        if not self._is_part and self._position == len(self._chosen) and _exceeds_length(self._source, self._rows):
-            problem = f"dataset {name!r}: it has more samples than its len(), {position + 1:,}, and they are never used"
-            warn_once(f"{problem}. Return the number of samples, not of batches; for a long stream, use local_steps.")
         return row
-
-
-def _exceeds_length(source: Iterable[Any], rows: Iterator[Any]) -> bool:
-    """Return whether a source has a further sample; it is asked only once."""
-    if not isinstance(source, Sized) or id(source) in _measured:
-        return False
-    _measured[id(source)] = source
-    with PrivateRandom(0).drawing(once=True):  # what it draws leaves the draws of others alone
-        return next(rows, _END) is not _END
 
 
 def _holds_position(source: Any) -> bool:
