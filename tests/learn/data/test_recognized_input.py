@@ -117,6 +117,27 @@ def test_an_own_dataset_whose_items_are_its_arrays_stays_as_it_is() -> None:
     assert dataset_of(data) is data
 
 
+@pytest.mark.parametrize(
+    ("item", "is_plain"),
+    [
+        (lambda x, y, index: (x, y, index), True),
+        (lambda x, y, index: {"y": y, "x": x}, True),
+        (lambda x, y, index: {"x": x, "y": y, "index": index}, True),
+        (lambda x, y, index: (x, x, y), False),
+        (lambda x, y, index: (x, y, 0.5), False),
+        (lambda x, y, index: (x / 2, y, index), False),
+        (lambda x, y, index: {"x": x, "mask": x > 0, "labels": y}, False),
+    ],
+)
+def test_items_that_only_add_names_or_an_index_leave_the_arrays_in_use(item, is_plain) -> None:
+    class Items(Arrays):
+        def __getitem__(self, index):
+            return item(self.x[index], self.y[index], index)
+
+    data = Items()
+    assert (dataset_of(data) is data) == is_plain
+
+
 def test_an_object_whose_length_is_not_that_of_its_labels_is_refused() -> None:
     class Graph(NamedTuple):
         x: Any
