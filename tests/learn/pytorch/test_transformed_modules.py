@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import warnings
 
@@ -10,11 +11,12 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.nn.utils import prune
 from torch.nn.utils.parametrizations import orthogonal
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import allreduce, fedavg, feddyn, moon, scaffold
+from rolecall.architectures import allreduce, fedavg, feddyn, fedrep, moon, scaffold
 from rolecall.core.notices import forget_warnings
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
@@ -109,3 +111,72 @@ def test_a_module_may_override_the_listing_of_its_buffers():
             return super().named_buffers(prefix, recurse)
 
     assert "running_mean" in learn.TorchModel(Listing(2)).parameters()
+
+
+X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
+Y = (X[:, 0] > 0).long()
+
+
+def descend(module, inputs, steps):
+    optimizer = torch.optim.SGD([each for each in module.parameters() if each.requires_grad], 0.5)
+    for _ in range(steps):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(module(inputs), Y).backward()
+        optimizer.step()
+    return module
+
+
+def run_full_batches(builder, model, inputs, rounds=3, **run_options):
+    data = learn.ArrayDataset(inputs, Y)
+    app = builder.app(model, [data, data], test=data, rounds=rounds, lr=0.5, batch_size=len(Y))
+    return rc.run_sync(app, seed=1, **run_options)
+
+
+@pytest.mark.parametrize("wrap", [checkpoint_wrapper, rename])
+def test_a_renamed_normalization_that_is_not_exchanged_keeps_its_statistics(wrap, caplog):
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
+    module[1].running_mean.fill_(1.0)
+    expected = copy.deepcopy(module)
+    expected[1].requires_grad_(False).eval()
+    module[1] = wrap(module[1])
+    final = run_full_batches(fedavg, learn.TorchModel(module, exchange=["0.*", "2.*"]), X).final
+    torch.testing.assert_close(final.torch()["2.weight"], descend(expected, X, 3)[2].weight)
+
+
+def test_a_wrapped_pruned_layer_has_the_received_weight():
+    stale = []
+
+    def train(net, loader, context):
+        stale.append(not torch.equal(net[0].weight, net[0].weight_orig * net[0].weight_mask))
+        descend(net, X, 1)
+
+    module = nn.Sequential(checkpoint_wrapper(prune.l1_unstructured(nn.Linear(4, 2), "weight", 0.5)))
+    run_full_batches(fedavg, learn.TorchModel(module, train=train), X)
+    assert stale == [False] * 6
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+def test_fedrep_finds_a_wrapped_head(is_whole):
+    def run(wrap):
+        torch.manual_seed(0)
+        body, head = nn.Linear(4, 4), nn.Linear(4, 2)
+        module = wrap(nn.Sequential(body, head)) if is_whole else nn.Sequential(body, wrap(head))
+        return run_full_batches(fedrep, module, X).final
+
+    assert run(checkpoint_wrapper) == run(lambda layer: layer)
+
+
+@pytest.mark.parametrize("builder", [fedavg, allreduce])
+@pytest.mark.parametrize("kind", [nn.Embedding, nn.EmbeddingBag])
+def test_a_frozen_embedding_may_rescale_its_rows(builder, kind, tmp_path):
+    torch.manual_seed(0)
+    table = kind.from_pretrained(3 * torch.randn(24, 4), max_norm=1.0)
+    module, tokens = nn.Sequential(table, nn.Flatten(), nn.Linear(4, 2)), torch.arange(24)[:, None]
+    history = run_full_batches(builder, module, tokens)
+    run_full_batches(builder, module, tokens, 1, checkpoints=tmp_path)
+    assert run_full_batches(builder, module, tokens, checkpoints=tmp_path, resume="last").final == history.final
+    assert torch.equal(history.final.torch()["0.weight"], table.weight)
+    torch.testing.assert_close(history.final.torch()["2.weight"], descend(module, tokens, 3)[2].weight)
+    loss = nn.functional.cross_entropy(module(tokens), Y).item()
+    assert history.last("loss") == pytest.approx(loss, rel=1e-5)

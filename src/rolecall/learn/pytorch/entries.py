@@ -57,8 +57,8 @@ class Entries(NamedTuple):
 
     def update_pruned(self, module: nn.Module) -> None:
         """Compute each pruned `weight` from the values just loaded: a function may read it before any forward pass."""
-        for name in [name for name in self.whole if name.endswith("_orig") and f"{name[:-4]}mask" in self.whole]:
-            layer = module.get_submodule(name.rpartition(".")[0])
+        is_pruned = any(name.endswith("_orig") and f"{name[:-4]}mask" in self.whole for name in self.whole)
+        for layer in module.modules() if is_pruned else ():
             for hook in list_forward_hooks(layer):
                 if isinstance(hook, BasePruningMethod):
                     with torch.no_grad():
@@ -110,14 +110,21 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     if not shared and (personal or exchange is not None):
         problem = f"exchange={exchange!r} and local={local!r} leave nothing to send"
         raise ConfigError("TorchModel", problem, hint="Share at least one layer between the clients")
-    rest = {first for first in names if whole[first] in ("statistics", "counter")} - shared - personal
+    # A wrapper or a hook may give the entries of a layer other names than the layer has.
+    firsts = {id(value): name for name, value in select_entries(module, names).items()}
+    tables = (each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag) and each.max_norm)
+    # Such a table rescales each row before it uses it, so nothing is lost with that change unless the table is tied.
+    rescaled = {first for each in tables if (first := firsts.get(id(each.weight))) and len(names[first]) == 1}
+    rest = ({first for first in names if whole[first] in ("statistics", "counter")} | rescaled) - shared - personal
+    fixed = set[str]()
     for prefix, layer in module.named_modules():
-        if isinstance(layer, NormBase) and f"{prefix}.running_mean" in rest:
+        if isinstance(layer, NormBase) and firsts.get(id(layer.running_mean)) in rest:
+            fixed.add(prefix)
             layer.eval()
             layer.train = _stay  # type: ignore[method-assign, assignment]
     sent, kept, own = ({name: whole[name] for name in names if name in kind} for kind in (shared, personal, rest))
     ties = {name: first for first, all_of in names.items() for name in all_of[1:]}
-    frozen_norms = tuple(name for name in norms if f"{name}.running_mean" not in rest)
+    frozen_norms = tuple(name for name in norms if name not in fixed)
     return Entries(whole, sent, kept, own, frozen_norms, ties, tuple(sorted(masks)), tuple(dropouts))
 
 

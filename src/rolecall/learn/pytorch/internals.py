@@ -245,6 +245,11 @@ def list_own_tables(layer: nn.Module) -> list[Mapping[str, Any]] | None:
     return None if None in tables else tables
 
 
+def find_state_prefix(layer: str) -> str:
+    """Return how the entries of a named layer begin in `state_dict()`, from which `checkpoint_wrapper` hides itself."""
+    return f"{layer}.".replace("_checkpoint_wrapped_module.", "")
+
+
 def name_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
     """Return `dict(module.named_parameters())`, in a third of its time."""
     if type(module).named_parameters is not nn.Module.named_parameters or "named_parameters" in vars(module):

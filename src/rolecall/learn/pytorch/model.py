@@ -325,20 +325,22 @@ class TorchModel:
         There is no data here to run the module on, so training checks that this layer produces the outputs.
         """
         from rolecall.learn.pytorch.heads import list_layers
+        from rolecall.learn.pytorch.internals import find_state_prefix
 
         if self.has_personal_layers:
             return self
         shared = self._entries.shared
         trained = [name for name, part in shared.items() if part == "trained"]
-        layers = [layer for layer in list_layers(self._module) if any(name.startswith(f"{layer}.") for name in trained)]
-        head = {name: part for name, part in shared.items() if layers and name.startswith(f"{layers[-1]}.")}
+        prefixes = {layer: find_state_prefix(layer) for layer in list_layers(self._module)}
+        layers = [layer for layer, prefix in prefixes.items() if any(name.startswith(prefix) for name in trained)]
+        head = {name: part for name, part in shared.items() if layers and name.startswith(prefixes[layers[-1]])}
         if not head or head.keys() >= set(trained):
             problem = "it trains only one layer, so a personal head would leave nothing to share"
             hint = "Train another layer, or name a part of this one, as in TorchModel(Net, local='*bias')"
             raise ConfigError(repr(self), problem, hint=hint)
         for name, first in self._entries.ties.items():
-            if name.startswith(f"{layers[-1]}.") and first in trained and first not in head:
-                hint = f"Untie them, or make both personal: TorchModel(Net, local='{layers[-1]}.*')"
+            if name.startswith(prefixes[layers[-1]]) and first in trained and first not in head:
+                hint = f"Untie them, or make both personal: TorchModel(Net, local='{prefixes[layers[-1]]}*')"
                 raise ConfigError(repr(self), f"the head's {name!r} is tied to {first!r} of the body", hint=hint)
         model = copy.deepcopy(self)
         body = {name: part for name, part in shared.items() if name not in head}
