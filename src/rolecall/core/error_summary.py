@@ -20,7 +20,7 @@ def summarize_for_others(error: BaseException) -> str:
 def guard_reader(read: Callable[..., T]) -> Callable[..., T]:
     """Return a function that reads data, whose errors stay in a site's log: libraries quote what they cannot parse.
 
-    A `StopIteration` is replaced everywhere, since the loop over the batches would take it for their end.
+    On any node it replaces a `StopIteration`, which a loop over batches would take for their end.
     """
     policy = get_site_policy()
 

@@ -122,7 +122,8 @@ def test_an_own_dataset_whose_items_are_its_arrays_stays_as_it_is() -> None:
     [
         (lambda x, y, index: (x, y, index), True),
         (lambda x, y, index: {"y": y, "x": x}, True),
-        (lambda x, y, index: {"x": x, "y": y, "index": index}, True),
+        (lambda x, y, index: {"x": x, "y": y, "node": index}, False),
+        (lambda x, y, index: {"x": x, "labels": y, "node": index}, False),
         (lambda x, y, index: (x, x, y), False),
         (lambda x, y, index: (x, y, 0.5), False),
         (lambda x, y, index: (x / 2, y, index), False),

@@ -132,8 +132,16 @@ def run_full_batches(builder, model, inputs, rounds=3, **run_options):
     return rc.run_sync(app, seed=1, **run_options)
 
 
-@pytest.mark.parametrize("wrap", [checkpoint_wrapper, rename])
-def test_a_renamed_normalization_that_is_not_exchanged_keeps_its_statistics(wrap, caplog):
+def detach(layer):
+    def save(module, state, prefix, metadata):
+        state.update({key: value.detach() for key, value in state.items() if key.startswith(prefix)})
+
+    layer.register_state_dict_post_hook(save)
+    return layer
+
+
+@pytest.mark.parametrize("wrap", [checkpoint_wrapper, rename, detach])
+def test_a_wrapped_normalization_that_is_not_exchanged_keeps_its_statistics(wrap):
     torch.manual_seed(0)
     module = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
     module[1].running_mean.fill_(1.0)
@@ -142,6 +150,13 @@ def test_a_renamed_normalization_that_is_not_exchanged_keeps_its_statistics(wrap
     module[1] = wrap(module[1])
     final = run_full_batches(fedavg, learn.TorchModel(module, exchange=["0.*", "2.*"]), X).final
     torch.testing.assert_close(final.torch()["2.weight"], descend(expected, X, 3)[2].weight)
+
+
+def test_noise_on_a_wrapped_frozen_normalization_gets_a_warning(caplog):
+    module = nn.Sequential(nn.Linear(4, 2), checkpoint_wrapper(nn.BatchNorm1d(2)).requires_grad_(False).eval())
+    data = learn.ArrayDataset(X, Y)
+    rc.run_sync(fedavg.app(module, [data, data], test=data, rounds=1, privacy="central(1.0, clip=0.5)"), seed=1)
+    assert "the statistics of the frozen layer '1' get noise" in caplog.text
 
 
 def test_a_wrapped_pruned_layer_has_the_received_weight():
@@ -169,7 +184,7 @@ def test_fedrep_finds_a_wrapped_head(is_whole):
 
 @pytest.mark.parametrize("builder", [fedavg, allreduce])
 @pytest.mark.parametrize("kind", [nn.Embedding, nn.EmbeddingBag])
-def test_a_frozen_embedding_may_rescale_its_rows(builder, kind, tmp_path):
+def test_a_frozen_embedding_may_rescale_its_rows(builder, kind, tmp_path, caplog):
     torch.manual_seed(0)
     table = kind.from_pretrained(3 * torch.randn(24, 4), max_norm=1.0)
     module, tokens = nn.Sequential(table, nn.Flatten(), nn.Linear(4, 2)), torch.arange(24)[:, None]
@@ -180,3 +195,4 @@ def test_a_frozen_embedding_may_rescale_its_rows(builder, kind, tmp_path):
     torch.testing.assert_close(history.final.torch()["2.weight"], descend(module, tokens, 3)[2].weight)
     loss = nn.functional.cross_entropy(module(tokens), Y).item()
     assert history.last("loss") == pytest.approx(loss, rel=1e-5)
+    assert "'0.weight' is frozen, so the rows that max_norm rescales are reset" in caplog.text

@@ -571,11 +571,10 @@ def _is_other_item(given: Any, at: int, x: Any, y: Any) -> bool:
         return False
     if not isinstance(item, tuple | list | Mapping):
         return False
-    parts = [*item]
     if isinstance(item, Mapping):
-        first = ["x", "y"] if {"x", "y"} <= item.keys() else []
-        parts = [item[name] for name in dict.fromkeys([*first, *item])]
-    parts[2:] = [part for part in parts[2:] if type(part) is not int or part != at]  # an index is no data
+        parts = [item["x"], item["y"]] if item.keys() == {"x", "y"} else [*item.values()]
+    else:  # an index after the label cannot be an input
+        parts = [*item[:2]] if len(item) == 3 and type(item[2]) is int and item[2] == at else [*item]
     if len(parts) != 2:
         return len(parts) > 2
     pairs = ((to_numpy(part), to_numpy(stored[at])) for part, stored in zip(parts, (x, y), strict=True))

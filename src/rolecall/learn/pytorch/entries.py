@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.utils.prune import BasePruningMethod
 
 from rolecall.core.errors import CallerError, ConfigError, nearest
+from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import LOCAL, NO_TENSORS
@@ -112,13 +113,17 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
         raise ConfigError("TorchModel", problem, hint="Share at least one layer between the clients")
     # A wrapper or a hook may give the entries of a layer other names than the layer has.
     firsts = {id(value): name for name, value in select_entries(module, names).items()}
-    tables = (each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag) and each.max_norm)
-    # Such a table rescales each row before it uses it, so nothing is lost with that change unless the table is tied.
-    rescaled = {first for each in tables if (first := firsts.get(id(each.weight))) and len(names[first]) == 1}
-    rest = ({first for first in names if whole[first] in ("statistics", "counter")} | rescaled) - shared - personal
+    rest = {first for first in names if whole[first] in ("statistics", "counter")} - shared - personal
+    for table in (each for each in module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)):
+        # It rescales each row before it uses it, so only another reader of the table misses that change.
+        name = firsts.get(id(table.weight), "") if table.max_norm else ""
+        if names.get(name) == [name] and name not in shared | personal:
+            rest.add(name)
+            problem = f"{name!r} is frozen, so the rows that max_norm rescales are reset for each training and test"
+            warn_once(f"{type(module).__name__}: {problem}. If other code reads that weight, name it in exchange=.")
     fixed = set[str]()
     for prefix, layer in module.named_modules():
-        if isinstance(layer, NormBase) and firsts.get(id(layer.running_mean)) in rest:
+        if isinstance(layer, NormBase) and firsts.get(id(layer.running_mean), f"{prefix}.running_mean") in rest:
             fixed.add(prefix)
             layer.eval()
             layer.train = _stay  # type: ignore[method-assign, assignment]

@@ -729,7 +729,10 @@ class TorchModel:
     @property
     def _frozen_norms(self) -> list[str]:
         """The normalization layers that were given frozen and in evaluation mode, and whose statistics are sent."""
-        return [name for name in self._entries.frozen_norms if f"{name}.running_mean" in self._entries.shared]
+        from rolecall.learn.pytorch.internals import find_state_prefix
+
+        prefixes = map(find_state_prefix, self._entries.frozen_norms)
+        return [prefix[:-1] for prefix in prefixes if f"{prefix}running_mean" in self._entries.shared]
 
     def apply_gradient_to_part(
         self, part: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None
