@@ -15,6 +15,7 @@ from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import Part
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import LOCAL, NO_TENSORS
+from rolecall.learn.pytorch.frozen_weights import CURE
 from rolecall.learn.pytorch.internals import NormBase, list_forward_hooks
 from rolecall.learn.pytorch.residence import capture
 
@@ -120,7 +121,7 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
         if names.get(name) == [name] and name not in shared | personal:
             rest.add(name)
             problem = f"{name!r} is frozen, so the rows that max_norm rescales are reset for each training and test"
-            warn_once(f"{type(module).__name__}: {problem}. If other code reads that weight, name it in exchange=.")
+            warn_once(f"{type(module).__name__}: {problem}. That matters only if other code reads the weight. {CURE}.")
     fixed = set[str]()
     for prefix, layer in module.named_modules():
         if isinstance(layer, NormBase) and firsts.get(id(layer.running_mean), f"{prefix}.running_mean") in rest:
