@@ -246,6 +246,7 @@ async def run(
             is_watched = bool(state.observers) or on_control is not None
             has_deadline = any(role.options.get("deadline_s") for role in deployed.samples())  # a test would use it up
             state.may_work_ahead = engine != "sim" and not is_watched and not has_deadline
+            state.has_several_processes = engine not in ("local", "sim")
             earlier_s = kept.earlier_metrics[-1].time_s if kept is not None and kept.earlier_metrics else 0.0
             async with record_trace(trace_dir, deployed.app, engine, earlier_s) as state.cache.trace:
                 with follow_stop(stop, state.observers) as state.stop:

@@ -39,6 +39,7 @@ from rolecall.engines.node.reports import (
     RoleEnded,
     RoutineEnded,
     RoutineWaits,
+    WeightsBuilt,
 )
 from rolecall.engines.node.transfers import move_on_when_stalled
 from rolecall.engines.recovery.ledger import Ledger
@@ -372,6 +373,8 @@ class Conductor:
                 self._deployer.data.compare({record.role: record.classes})
             except RolecallError as error:
                 self._end_early(error)
+        elif isinstance(record, WeightsBuilt):
+            self._deployer.data.compare_weights(record)
         elif isinstance(record, Logged):
             record.replay(node)
         elif isinstance(record, TraceBatch):

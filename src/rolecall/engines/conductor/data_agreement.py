@@ -1,9 +1,9 @@
-"""Makes the data of all sites agree: fits one preprocessing for their tables, and compares their layouts."""
+"""Makes all sites agree: fits one preprocessing for their tables, and compares their layouts and frozen weights."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -15,7 +15,9 @@ from rolecall.engines.conductor.dropouts import Dropouts
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.run_state import RunState, not_deployed
 from rolecall.engines.node.agent import Agent
+from rolecall.engines.node.reports import WeightsBuilt
 from rolecall.engines.targets import has_protection
+from rolecall.runtime.hosting.sketches import OTHER_WEIGHTS, find_differing_sketch
 
 if TYPE_CHECKING:
     from rolecall.learn.data.preprocessing import Preprocessing
@@ -35,6 +37,7 @@ class DataAgreement:
         self._tested: dict[RoleId, DataLayout] = {}
         self._folders: dict[str, tuple[dict[str, int], bool]] = {}
         self._warned: set[str] = set()
+        self._weights: dict[Hashable, WeightsBuilt | None] = {}
 
     # ------------------------------------------------------------------------------------------ preprocessing
 
@@ -153,6 +156,23 @@ class DataAgreement:
                     self._warn(f"{both} {text}. Check that this is intended.")
         if len(self._known) < _MAX_LAYOUTS:
             self._known[key] = role, layout
+
+    # ------------------------------------------------------------------------------------------ weights
+
+    def compare_weights(self, built: WeightsBuilt) -> None:
+        """Warn once if two roles have built other weights from the same class or function, with the same options."""
+        hosting = self._run.deployed.find(built.role)
+        source = None if hosting is None else hosting.elements.get(built.element)
+        if source is None or source.identity is None:
+            return
+        key = source.identity(), frozenset(built.sketches)
+        if key not in self._weights and len(self._weights) >= _MAX_LAYOUTS:
+            return
+        first = self._weights.setdefault(key, built)
+        if first is not None and (name := find_differing_sketch(built.sketches, first.sketches)):
+            self._weights[key] = None
+            who = f"{built.role} builds it with other values of {name!r} than {first.role} did"
+            self._run.warn_once(built.element, f"{who}, {OTHER_WEIGHTS}")
 
     def _warn(self, text: str) -> None:
         self._run.warn_once("data", text)

@@ -122,6 +122,7 @@ class RunState:
         """For each metric, the bytes that all roles had sent by then; only the simulator knows them."""
         self.may_work_ahead = False
         """See `NodeOptions`."""
+        self.has_several_processes = False
         self.outdated_round = 0
         """See `DeployRequest`."""
         self.cache = RunCache()
@@ -192,9 +193,8 @@ class RunState:
             logger.log(logging.getLevelNamesMapping()[level.upper()], "%s: %s", source, printable(text))
 
     @cached_property
-    def _checks_held_out(self) -> bool:
-        is_saved = self.checkpoints is not None
-        return is_saved and not any(has_protection(self.app, name) for name in ("secure", "privacy"))
+    def _is_protected(self) -> bool:
+        return any(has_protection(self.app, name) for name in ("secure", "privacy"))
 
     def warn_once(self, source: str, text: str) -> None:
         """Log a warning, unless it has been logged before."""
@@ -238,7 +238,8 @@ class RunState:
             is_asynchronous=self.is_asynchronous,
             may_work_ahead=self.may_work_ahead and not self.policies.any_restarts,
             outdated_round=self.outdated_round,
-            checks_held_out=self._checks_held_out,
+            checks_held_out=self.checkpoints is not None and not self._is_protected,
+            compares_weights=self.has_several_processes and not self._is_protected,
             snapshot_every=self.app.recovery.snapshot_every if self.policies.any_restarts else None,
             trace="off" if self.cache.trace is None else self.cache.trace.level,
         )

@@ -46,6 +46,7 @@ from rolecall.engines.node.reports import (
     RoleEnded,
     RoleLocations,
     RoutineEnded,
+    WeightsBuilt,
     unpacked,
 )
 from rolecall.engines.node.shipments import Pieces
@@ -77,7 +78,7 @@ T = TypeVar("T")
 
 _HOST_ANSWER_S: Final = 1.0
 """How long after a deadline a host may take to answer for those of its nodes that are done."""
-_OF_ROLES: Final = (Metric, StatusChange, RoleEnded, RoutineEnded, ClassesFound)
+_OF_ROLES: Final = (Metric, StatusChange, RoleEnded, RoutineEnded, ClassesFound, WeightsBuilt)
 
 
 @dataclass

@@ -57,6 +57,7 @@ from rolecall.engines.node.reports import (
     RoutineEnded,
     RoutineWaits,
     TypedValue,
+    WeightsBuilt,
     packed,
 )
 from rolecall.engines.node.restarting import RoutineProgress, RoutineTimes, reset_state, start_together
@@ -204,6 +205,9 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         start_tracing(self._node, request, self._conductor, self.report, is_site=self._policy.strict)
         self._states.begin_run(deployed.app, request, self._report_wait)
         self._routines.begin_run(deployed.app, request)
+        policy = get_site_policy()  # a constant may be a statistic of the site's data
+        may_tell = request.compares_weights and not (policy.is_private or policy.requires_protection)
+        self._node.report_weights = (lambda *found: self.report(WeightsBuilt(*found))) if may_tell else None
         with self._node.directory.bulk():
             for hosting in deployed.hostings[self._node.name]:
                 if hosting.id not in request.elsewhere:

@@ -22,6 +22,7 @@ from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.core.trace import TraceBatch, TraceLevel
 from rolecall.engines.node.models import StateSummary, tensors_in
+from rolecall.runtime.hosting.sketches import Sketch
 from rolecall.runtime.hosting.weights import find_weights, hash_weights, run_hashing
 from rolecall.wire import decode, encode
 from rolecall.wire.link.frames import WireError
@@ -67,6 +68,8 @@ class DeployRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Up to this round, the scores that early stopping has counted are of other test data."""
     checks_held_out: bool = False
     """Whether checkpoints get fingerprints of the clients' held-out data; never under `secure=` or `privacy=`."""
+    compares_weights: bool = False
+    """Whether nodes report `WeightsBuilt`: in a run of several processes, without `secure=` or `privacy=`."""
     trace: TraceLevel = "off"
     is_late: bool = False
     """Whether the node joins while others work; none of its roles is dormant then, so that errors fail the join."""
@@ -241,6 +244,14 @@ class ClassesFound(msgspec.Struct, frozen=True, tag="classes"):
     classes: list[DataLayout]
 
 
+class WeightsBuilt(msgspec.Struct, frozen=True, tag="weights"):
+    """A role has built an element whose weights no server replaces, as the first of its kind in its process."""
+
+    role: RoleId
+    element: str
+    sketches: dict[str, Sketch]
+
+
 class Logged(msgspec.Struct, frozen=True, tag="logged", omit_defaults=True):
     """A record of Python's own logging in the process of the node, with the name of the logger."""
 
@@ -268,6 +279,7 @@ Reported: TypeAlias = (
     | RoutineEnded
     | RoutineWaits
     | ClassesFound
+    | WeightsBuilt
     | Logged
     | TraceBatch
 )

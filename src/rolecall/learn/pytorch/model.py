@@ -895,17 +895,14 @@ class TorchModel:
         vars(self).update({name: getattr(other, name) for name in shared})
         return are_interchangeable_models(vars(self), vars(other))
 
-    def _find_difference(self, other: Self, *, with_sent: bool) -> str | None:
-        """Return the name of a constant, or of an entry that is sent, with other values in a model of the same kind."""
-        from rolecall.runtime.hosting.weights import hash_roughly, hash_unsaved
+    def _list_constants(self, *, with_sent: bool) -> dict[str, list[Any]]:
+        """Return, by name, the arrays that training does not change, and on request the entries that are sent."""
+        from rolecall.runtime.hosting.weights import find_unsaved
 
-        def hash_all(model: TorchModel) -> dict[str, str | None]:
-            state, entries = model._module.state_dict(), model._entries
-            skipped = entries.changing.difference(entries.shared if with_sent else ())
-            names = (name for name in entries.whole if name in state and name not in skipped)
-            return {name: hash_roughly([state[name]]) for name in names} | hash_unsaved(model._module)
-
-        return _find_differing_name(hash_all(self), hash_all(other)) if self._entries == other._entries else None
+        state, entries = self._module.state_dict(), self._entries
+        skipped = entries.changing.difference(entries.shared if with_sent else ())
+        names = (name for name in entries.whole if name in state and name not in skipped)
+        return {name: [state[name]] for name in names} | find_unsaved(self._module)
 
     def _unshare(self, *, with_frozen: bool = False) -> None:
         """Take a copy of a shared module, before it is changed or handed out."""

@@ -121,6 +121,7 @@ class NodeContext(ABC):
         "on_safe_point",
         "opened_s",
         "options",
+        "report_weights",
         "reset_roles",
         "round_watcher",
         "shared_elements",
@@ -149,6 +150,8 @@ class NodeContext(ABC):
         self.gate: RoundGate | None = None
         """Holds routines between two rounds, if checkpoints are taken."""
         self.round_watcher: RoundWatcher | None = None
+        self.report_weights: Callable[[RoleId, str, Any], None] | None = None
+        """Called with a role, an element and the sketches of its weights, if other processes build it too."""
         self.reset_roles: tuple[RoleId, ...] = ()
         """The roles that were lost with a former life of this node, and have started again without a snapshot."""
         self.is_newcomer = False

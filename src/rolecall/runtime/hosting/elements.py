@@ -28,6 +28,7 @@ from rolecall.runtime.hosting.contents import SCALARS, is_dataset, is_plain_obje
 from rolecall.runtime.hosting.element_files import require_savable, restore_element, save_element
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
 from rolecall.runtime.hosting.run_cache import RunCache
+from rolecall.runtime.hosting.sketches import OTHER_WEIGHTS, Sketch, find_differing_sketch, sketch_arrays
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
 from rolecall.runtime.hosting.weights import record_weights
 from rolecall.runtime.messaging.failures import contained
@@ -478,18 +479,25 @@ class _Builder:
             self._instance.node.cache.built.add((self._declared.name, id(self._source.make)))
         if self._source.identity is not None and self._declared.load != "fresh":
             first = self._instance.node.cache.offer(self._declared.name, self._source.identity, value, self._source)
-            if type(first) is type(value) and not self._source.restore:  # each node may have its own file
-                self._compare_weights(value, first)
+            if hasattr(value, "_list_constants") and not self._source.restore:  # each node may have its own file
+                self._compare_weights(value, first, self._source.identity)
         return value
 
-    def _compare_weights(self, value: Any, first: Any) -> None:
+    def _compare_weights(self, value: Any, first: Any, identity: Callable[[], str]) -> None:
+        """Compare a new model with the `first` of this process, and let the conductor compare it with the others'."""
+        element, node = self._declared.name, self._instance.node
         with_sent = getattr(self._instance.role, "_starts_from_own_model", False)
-        if hasattr(value, "_find_difference") and (name := value._find_difference(first, with_sent=with_sent)):
-            warn_once(
-                f"{self._declared.name}: each role builds it with other values of {name!r}, and no server replaces "
-                "them. Unless that is intended or they are uninitialized, create the random generator inside the "
-                "constructor with a fixed seed, or give a module instead of its class or function."
-            )
+
+        def sketch(model: Any) -> dict[str, Sketch]:
+            constants = model._list_constants(with_sent=with_sent).items()
+            return {name: found for name, arrays in constants if (found := sketch_arrays(arrays))}
+
+        if type(first) is type(value) and (name := find_differing_sketch(sketch(value), sketch(first))):
+            warn_once(f"{element}: each role builds it with other values of {name!r}, {OTHER_WEIGHTS}")
+        if node.report_weights is not None and (key := (identity(), with_sent)) not in node.cache.sketched:
+            node.cache.sketched.add(key)
+            if sketches := sketch(value):
+                node.on_loop(node.report_weights, self._instance.id, element, sketches)
 
     def _decoded(self, option: Any) -> Any:
         if not isinstance(option, EncodedOption):

@@ -96,6 +96,8 @@ class RunCache:
         """Raises for a role whose newly loaded data do not fit those of the others."""
         self.layouts: set[Hashable] = set()
         """The layouts of data that have been reported to the conductor."""
+        self.sketched: set[Hashable] = set()
+        """The kinds of elements whose weights have been reported to the conductor."""
         self.values: dict[object, Any] = {}
         """The results of functions with `per_run`."""
         self._templates: dict[str, dict[str, _Template]] = {}
@@ -176,6 +178,7 @@ class RunCache:
             self.tables,
             self.started_kinds,
             self.built,
+            self.sketched,
             self.baselines,
             self.closed,
             self.values,

@@ -129,17 +129,21 @@ def find_weights(value: Any) -> Iterator[Any]:
 
 
 def hash_unsaved(module: Any) -> dict[str, str | None]:
-    """Hash the arrays of each buffer and attribute that is neither in `state_dict()` nor computed from its entries."""
+    """Hash the arrays of each name in `find_unsaved`."""
+    return {name: hash_roughly(arrays) for name, arrays in find_unsaved(module).items()}
+
+
+def find_unsaved(module: Any) -> dict[str, list[Any]]:
+    """Return the arrays of each buffer and attribute that is neither in `state_dict()` nor computed from that."""
     import torch
 
     saved, builtin = module.state_dict(keep_vars=True), vars(torch.nn.Module())
-    known, hashes = {id(each) for each in saved.values()}, dict[str, str | None]()
+    known, found = {id(each) for each in saved.values()}, dict[str, list[Any]]()
     for prefix, layer in module.named_modules():
         for name, value in (*layer.named_buffers(recurse=False), *vars(layer).items()):
             key = f"{prefix}.{name}".lstrip(".")
             is_derived = not saved.keys().isdisjoint((key, f"{key}_orig", f"{key}_v"))  # by pruning or `weight_norm`
             if name not in builtin and not is_derived and not name.endswith("example_input_array"):  # Lightning
                 arrays = (each for each in find_weights(value) if id(each) not in known)
-                constants = (each for each in arrays if not any(getattr(each, flag, False) for flag in _NOT_CONSTANT))
-                hashes[key] = hash_roughly(constants)
-    return hashes
+                found[key] = [each for each in arrays if not any(getattr(each, flag, False) for flag in _NOT_CONSTANT)]
+    return found

@@ -1,0 +1,46 @@
+"""Weights that each process builds for itself, and that no server replaces, are compared."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import rolecall as rc
+from rolecall.architectures import allreduce, fedavg
+from rolecall.learn import ArrayDataset
+
+pytestmark = pytest.mark.integration
+DATA = ArrayDataset(np.random.default_rng(0).normal(size=(40, 4)).astype(np.float32), np.arange(40) % 2)
+
+
+def make(is_frozen=True, scale=1.0):
+    net = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 2))
+    weight = np.eye(4) + scale * np.random.default_rng(os.getpid()).normal(size=(4, 4))
+    net[0].weight = nn.Parameter(torch.tensor(weight).float(), requires_grad=not is_frozen)
+    return net
+
+
+@pytest.mark.parametrize(
+    ("builder", "model", "options", "warnings"),
+    [
+        (fedavg, make, {}, 1),
+        (allreduce, partial(make, is_frozen=False), {}, 1),
+        (fedavg, partial(make, is_frozen=False), {}, 0),
+        (fedavg, partial(make, scale=1e-6), {}, 0),
+        (fedavg, make, {"secure": "secagg"}, 0),
+    ],
+    ids=["frozen", "peers", "replaced", "rounding", "protected"],
+)
+def test_warning_for_a_factory_that_gives_each_process_other_weights(builder, model, options, warnings, caplog):
+    rc.run_sync(builder.app(model, [DATA] * 3, rounds=1, **options), engine="processes")
+    assert caplog.text.count("other values of '0.weight'") == warnings
+
+
+def test_server_is_compared_with_its_only_client(caplog):
+    rc.run_sync(fedavg.app(make, [DATA], rounds=1), engine="processes")
+    assert "server/" in caplog.text and caplog.text.count("other values of '0.weight'") == 1
