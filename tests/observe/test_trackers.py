@@ -250,3 +250,53 @@ def test_a_broken_library_is_not_called_missing(source, tmp_path, monkeypatch):
     monkeypatch.delitem(sys.modules, "wandb", raising=False)
     with pytest.raises(rc.errors.MissingDependency, match=r"is installed but does not load .*something_it_needs"):
         rc.run_sync(APP, wandb="place")
+
+
+def test_metrics_that_wait_go_to_mlflow_together(tmp_path, monkeypatch):
+    client = pytest.importorskip("mlflow").MlflowClient
+    log_batch, sizes, all_logged = client.log_batch, [], threading.Event()
+
+    def slowly(self, run, metrics=(), **others):
+        if metrics:
+            all_logged.wait(30)
+            sizes.append(len(metrics))
+        return log_batch(self, run, metrics=metrics, **others)
+
+    def observe(record):
+        if getattr(record, "values", {}).get("last"):
+            all_logged.set()
+
+    monkeypatch.setattr(client, "log_batch", slowly)
+    rows = [{"round": round, "loss": 1 / round, "note": f"r{round}"} for round in range(1, 41)]
+    rc.run_sync(logging_app(*rows, {"round": 41, "last": 1}), mlflow=str(tmp_path), observers=[observe])
+    data, points = read_mlflow(tmp_path)
+    assert points["n/r/loss"] == [(round, 1 / round) for round in range(1, 41)] and data.tags["n/r/note"] == "r40"
+    assert len(sizes) <= 3
+
+
+def test_stopping_ends_the_wait_for_a_tracker_and_keeps_the_result(tmp_path, monkeypatch, caplog):
+    stop, returned = threading.Event(), threading.Event()
+    client = pytest.importorskip("mlflow").MlflowClient
+    monkeypatch.setattr(client, "set_terminated", lambda *args: (stop.set(), returned.wait(30)))
+    history = rc.run_sync(APP, mlflow=str(tmp_path), stop=stop)
+    returned.set()
+    assert history.last("accuracy") == 0.5 and "may lack the last metrics" in caplog.text
+
+
+def test_the_end_of_a_run_says_how_much_a_tracker_lacks(tmp_path, caplog):
+    pytest.importorskip("mlflow")
+    role = rc.RoleSpec(Unlucky, {"place": str(tmp_path / "runs")})
+    app = rc.App(name="unlucky", nodes={"n": rc.NodeSpec()}, roles={"n": {"learner": role}})
+    rc.run_sync(app, mlflow=str(tmp_path / "runs"))
+    assert "may lack 1 or more of the run's values" in caplog.text
+
+
+def test_an_observer_that_edits_a_metric_changes_no_result(tmp_path):
+    def observe(record):
+        if "accuracy" in getattr(record, "values", ()):
+            record.values["accuracy"] *= 100
+            record.values.pop("round")
+
+    history = rc.run_sync(APP, observers=[observe], run_dir=tmp_path / "run")
+    assert [(each.values["round"], each.values["accuracy"]) for each in history.metrics] == VALUES
+    assert '"accuracy":0.25' in (tmp_path / "run" / "metrics.jsonl").read_text()

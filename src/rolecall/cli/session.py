@@ -124,6 +124,7 @@ class _Session:
         self._recording: Recording | None = None
         self._load_warnings: list[str] = []
         self._interrupts = Interrupts(notice=notify, last_words=self._last_words)
+        self._handling = ExitStack()
 
     def run(self, load: Callable[[], App]) -> ExitCode:
         """Validate and run the application; write and show its summary."""
@@ -181,8 +182,12 @@ class _Session:
         directory.checkpoint_every, directory.has_checkpoints = settings.checkpoint_every, settings.has_checkpoints
         settings.on_directory(directory.path)
         self._show(lambda: self._reporter.started(info))
+        self._handling.enter_context(self._interrupts)  # until the results are saved, also those of a failed run
         try:
             history = self._run(deployed, recording)
+        except Aborted:
+            self._handling.close()  # or its timer would record the abort a second time
+            raise
         except ApplicationFailed as failure:
             recording.failed_history = failure.history
             raise
@@ -268,7 +273,8 @@ class _Session:
         self._show(lambda: self._reporter.failed(failure))
 
     def close(self) -> None:
-        """Close the files of the run directory."""
+        """Give the signals back, and close the files of the run directory."""
+        self._handling.close()
         if self._recording is not None:
             self._recording.directory.close()
 
@@ -290,7 +296,7 @@ class _Session:
         sinks: list[Observer] = [recording.record, self._reporter.record, *settings.observers]
         if settings.engine == "sim":  # it runs in virtual time, so that it cannot be controlled from outside
             sinks.append(_at_first(lambda: settings.on_entry(None)))
-        with WriterThread(*sinks, on_error=partial(self._sink_failed, recording)) as writer, self._interrupts:
+        with WriterThread(*sinks, on_error=partial(self._sink_failed, recording)) as writer:
 
             async def body(stop: anyio.Event) -> History:
                 log, run_dir = _RunLog(writer), str(directory.path.resolve())

@@ -223,6 +223,7 @@ async def run(
         for pattern in state.states:
             check_target(pattern, RoleId("run/states"), "states")
         places = {"tensorboard": tensorboard, "mlflow": mlflow, "wandb": wandb}
+        is_stopped = (lambda: False) if stop is None else stop.is_set
         if is_submitted:
             from rolecall.engines.launchers.kubernetes.submitting import run_as_job
 
@@ -232,7 +233,7 @@ async def run(
                 with follow_stop(stop, state.observers) as state.stop:
                     return await run_as_job(state, workers, offload, monitor, trace_dir)
 
-            return await tracked(deployed.app, places, submit)
+            return await tracked(deployed.app, places, submit, is_stopped)
 
         controls = on_control
         if offload is not None or monitor is not None:
@@ -252,7 +253,7 @@ async def run(
                 with follow_stop(stop, state.observers) as state.stop:
                     return await _run(state, engine, controls, options)
 
-        return await tracked(deployed.app, places, body)
+        return await tracked(deployed.app, places, body, is_stopped)
 
     if run_dir is None:
         return await execute(checkpoints, None)
@@ -398,7 +399,7 @@ def require_engine(name: str) -> None:
 
 
 class _Guarded:
-    """An observer whose errors end neither the run nor what the other observers are told."""
+    """An observer whose errors and edits reach neither the run nor what the other observers are told."""
 
     def __init__(self, observer: Observer) -> None:
         self._observer, self._errors = observer, 0
@@ -406,6 +407,8 @@ class _Guarded:
     def __call__(self, record: Record) -> None:
         if self._errors >= _OBSERVER_ERRORS:
             return
+        if isinstance(record, Metric):
+            record = Metric(record.time_s, record.role, dict(record.values))
         try:
             self._observer(record)
         except Exception:

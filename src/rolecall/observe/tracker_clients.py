@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -29,11 +29,15 @@ class TrackedValues(msgspec.Struct, frozen=True):
     seconds since 1970.
     """
 
+    role: str
     numbers: dict[str, float]
     texts: dict[str, str]
     position: float
     step: int
     wall_time_s: float
+
+    def __len__(self) -> int:
+        return len(self.numbers) + len(self.texts)
 
 
 class Tracker(Protocol):
@@ -41,12 +45,14 @@ class Tracker(Protocol):
 
     patience_s: float | None
     """How long to wait while it makes no progress; None where it needs no network, or limits the time itself."""
+    batch_values: int
+    """How many values to gather for one call of `log`, if they are waiting already."""
 
     def begin(self, name: str, app: App) -> None:
         """Create the run."""
 
-    def log(self, values: TrackedValues) -> None:
-        """Log metrics of one role in one round."""
+    def log(self, batch: Sequence[TrackedValues]) -> None:
+        """Log metrics, in their order."""
 
     def close(self, status: Status) -> None:
         """End the run."""
@@ -54,6 +60,7 @@ class Tracker(Protocol):
 
 class _TensorBoard:
     patience_s: float | None = None
+    batch_values = 1
 
     def __init__(self, where: str) -> None:
         with require_package("tensorboard", needed_for=f"tensorboard={where}", extra="tensorboard"):
@@ -72,7 +79,11 @@ class _TensorBoard:
         # Not a `Path`, which would turn s3://bucket into s3:/bucket.
         self._writer = self._writer_class(os.path.join(self._where, name))
 
-    def log(self, values: TrackedValues) -> None:
+    def log(self, batch: Sequence[TrackedValues]) -> None:
+        for values in batch:
+            self._add_event(values)
+
+    def _add_event(self, values: TrackedValues) -> None:
         summary = self._summary()
         for name, number in values.numbers.items():
             summary.value.add(tag=name, simple_value=number)
@@ -125,6 +136,8 @@ class _MLflowNames:
 
 
 class _MLflow:
+    batch_values = 500  # each call is a request, which may have 1,000
+
     def __init__(self, where: str) -> None:
         with require_package("mlflow", needed_for=f"mlflow={where}", extra="mlflow"):
             from mlflow import MlflowClient, entities
@@ -157,15 +170,15 @@ class _MLflow:
                     raise
         return known.experiment_id
 
-    def log(self, values: TrackedValues) -> None:
-        time_ms = int(values.wall_time_s * 1000)
-        numbers = self._metric_names.rename(values.numbers)
-        texts = self._tag_names.rename(values.texts)
-        self._client.log_batch(
-            self._run,
-            metrics=[self._entities.Metric(name, number, time_ms, values.step) for name, number in numbers.items()],
-            tags=[self._entities.RunTag(name, text[:_TEXT_CHARACTERS]) for name, text in texts.items()],
-        )
+    def log(self, batch: Sequence[TrackedValues]) -> None:
+        metrics = [
+            self._entities.Metric(name, number, int(values.wall_time_s * 1000), values.step)
+            for values in batch
+            for name, number in self._metric_names.rename(values.numbers).items()
+        ]
+        texts = {name: text for values in batch for name, text in self._tag_names.rename(values.texts).items()}
+        tags = [self._entities.RunTag(name, text[:_TEXT_CHARACTERS]) for name, text in texts.items()]
+        self._client.log_batch(self._run, metrics=metrics, tags=tags)
 
     def close(self, status: Status) -> None:
         self._client.set_terminated(self._run, {"ok": "FINISHED", "failed": "FAILED"}.get(status, "KILLED"))
@@ -173,6 +186,7 @@ class _MLflow:
 
 class _WandB:
     patience_s: float | None = None
+    batch_values = 1
 
     def __init__(self, where: str) -> None:
         with require_package("wandb", needed_for=f"wandb={where}", extra="wandb"):
@@ -187,8 +201,9 @@ class _WandB:
         )
         self._run.define_metric("*", step_metric="step")  # roles do not log in the order of their rounds
 
-    def log(self, values: TrackedValues) -> None:
-        self._run.log({**values.numbers, **values.texts, "step": values.position})
+    def log(self, batch: Sequence[TrackedValues]) -> None:
+        for values in batch:
+            self._run.log({**values.numbers, **values.texts, "step": values.position})
 
     def close(self, status: Status) -> None:
         self._run.finish(exit_code=0 if status in ("ok", "stopped") else 1)

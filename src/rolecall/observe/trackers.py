@@ -6,6 +6,7 @@ A metric has the name of its role before its own, such as `server/coordinator/ac
 from __future__ import annotations
 
 import logging
+import math
 import queue
 import re
 import secrets
@@ -39,12 +40,19 @@ logger = logging.getLogger(__name__)
 _METRICS_WAITING = 1_000_000
 """How many metrics may wait for a tracker; more are dropped."""
 _POLL_S = 0.1
+_GRACE_S = 2.0
+"""How long the end of a run still waits for its trackers after a request to stop."""
 
 
 async def tracked(
-    app: App, places: Mapping[str, str | Path | None], run: Callable[[list[Observer]], Coroutine[Any, Any, T]]
+    app: App,
+    places: Mapping[str, str | Path | None],
+    run: Callable[[list[Observer]], Coroutine[Any, Any, T]],
+    is_stopped: Callable[[], bool],
 ) -> T:
     """Await a run whose metrics go to the trackers that have a place, such as `{"wandb": "my-project"}`.
+
+    If `is_stopped` becomes true only after the run, the wait for the trackers ends, so that the results can be saved.
 
     Raises:
         MissingDependency: the library of a tracker is not installed, or does not load.
@@ -68,8 +76,22 @@ async def tracked(
         raise
     finally:
         with anyio.CancelScope(shield=True):
-            for feed in feeds:
-                await anyio.to_thread.run_sync(feed.close, status)
+            await anyio.to_thread.run_sync(_close_all, feeds, status, (lambda: False) if is_stopped() else is_stopped)
+
+
+def _close_all(feeds: list[_Feed], status: Status, is_stopped: Callable[[], bool]) -> None:
+    stopped_s = math.inf
+
+    def is_overdue() -> bool:
+        nonlocal stopped_s
+        if is_stopped():
+            stopped_s = min(stopped_s, time.monotonic())
+        return time.monotonic() > stopped_s + _GRACE_S
+
+    for feed in feeds:
+        feed.end(status)
+    for feed in feeds:
+        feed.wait(is_overdue)
 
 
 class _Feed:
@@ -88,7 +110,7 @@ class _Feed:
         """Since when the tracker has had work to do and has finished none."""
         self._is_failing = False
         self._is_abandoned = False
-        self._dropped = 0
+        self._dropped = self._refused_values = 0
         self._status: Status = "aborted"
 
     def begin(self, name: str, app: App) -> None:
@@ -110,24 +132,32 @@ class _Feed:
         else:
             self._dropped += 1
 
-    def close(self, status: Status) -> None:
-        """Wait until the tracker has all metrics, as long as it makes progress; log what it misses."""
+    def end(self, status: Status) -> None:
+        """End the run in the tracker, after the metrics that are waiting."""
         self._status = status
         self._waiting.put(None)
-        if not self._wait_for(self._ended):
+
+    def wait(self, is_overdue: Callable[[], bool]) -> None:
+        """Wait until the tracker has all metrics, as long as it makes progress; log what it misses."""
+        if self._wait_for(self._ended, is_overdue):
+            if self._refusal is not None:
+                logger.error("%s received no metrics: %s", self._label, summary_of(self._refusal))
+        elif is_overdue():
+            logger.error("%s may lack the last metrics, since the run was stopped while it waited", self._label)
+        else:
             self._is_abandoned = True
             logger.error("%s does not answer, and has not received all metrics. Is the server running?", self._label)
-        elif self._refusal is not None:
-            logger.error("%s received no metrics: %s", self._label, summary_of(self._refusal))
+        if self._refused_values:
+            logger.error("%s may lack %d or more of the run's values", self._label, self._refused_values)
         if self._dropped:
             logger.error("%s was too slow, so %d metrics were dropped", self._label, self._dropped)
 
-    def _wait_for(self, event: threading.Event) -> bool:
+    def _wait_for(self, event: threading.Event, is_overdue: Callable[[], bool] = lambda: False) -> bool:
         """Return whether the event was set before the tracker had been stuck for too long."""
         patience_s = self._tracker.patience_s
         while not event.wait(_POLL_S):
             since_s = self._busy_since_s
-            if patience_s is not None and since_s is not None and time.monotonic() - since_s > patience_s:
+            if is_overdue() or (patience_s is not None and since_s and time.monotonic() - since_s > patience_s):
                 return False
         return True
 
@@ -141,8 +171,15 @@ class _Feed:
             finally:
                 self._busy_since_s = None
                 self._begun.set()
+            batch: list[TrackedValues] = []
             while not self._is_abandoned and (item := self._waiting.get()) is not None:
-                self._send(*item)
+                if len(values := self._steps.convert(*item)):
+                    batch.append(values)
+                if batch and (self._waiting.empty() or sum(map(len, batch)) >= self._tracker.batch_values):
+                    self._send(batch)
+                    batch = []
+            if batch and not self._is_abandoned:
+                self._send(batch)
             self._busy_since_s = time.monotonic()
             self._tracker.close(self._status)
         except Exception as error:  # the run is over, and its result counts more
@@ -150,17 +187,15 @@ class _Feed:
         finally:
             self._ended.set()
 
-    def _send(self, metric: Metric, wall_time_s: float) -> None:
-        """Give a metric to the tracker; of several errors in a row, the first is logged."""
-        values = self._steps.convert(metric, wall_time_s)
-        if not values.numbers and not values.texts:
-            return
+    def _send(self, batch: list[TrackedValues]) -> None:
+        """Give metrics to the tracker; of several errors in a row, the first is logged."""
         self._busy_since_s = self._busy_since_s or time.monotonic()
         try:
-            self._tracker.log(values)
+            self._tracker.log(batch)
         except Exception as error:  # each library has its own
             if not self._is_failing:
-                logger.warning("%s is missing metrics of %s: %s", self._kind, metric.role, summary_of(error))
+                logger.warning("%s is missing metrics of %s: %s", self._kind, batch[0].role, summary_of(error))
+            self._refused_values += sum(map(len, batch))
             self._is_failing = True
         else:
             self._is_failing = False
@@ -206,4 +241,4 @@ class _Steps:
         }
         numbers = {name: float(value) for name, value in named.items() if not isinstance(value, str)}
         texts = {name: value for name, value in named.items() if isinstance(value, str)}
-        return TrackedValues(numbers, texts, position, step, wall_time_s)
+        return TrackedValues(metric.role, numbers, texts, position, step, wall_time_s)
