@@ -264,18 +264,29 @@ class SecureMixing(rc.Extension, DPSGDNode):
     async def share(self, params: Tensors, round: int) -> SharedModel:
         if self.secure is None:
             return await super().share(params, round)
-        self._sum, self._has_merged = NeighbourSum(self, self.secure, round), False
-        return SharedModel(round, params, await self._sum.send_masked(params))
+        self._has_merged = False
+        return SharedModel(round, params, await self.send_masked(self.secure, params, round))
 
     async def received(self, round: int, like: Tensors) -> Mapping[rc.RoleId, SharedModel]:
         if self.secure is None:
             return await super().received(round, like)
+        mean, degrees = await self.receive_mean(self.secure, like, round)
+        return {who: SharedModel(round, mean, degree) for who, degree in degrees.items()}
+
+    async def send_masked(self, secure: SecureSum, params: Tensors, round: int) -> int:
+        """Agree on masks and send the masked model to each neighbour; return the number of neighbours."""
+        self._sum = NeighbourSum(self, secure, round)
+        return await self._sum.send_masked(params)
+
+    async def receive_mean(
+        self, secure: SecureSum, like: Tensors, round: int
+    ) -> tuple[Tensors, Mapping[rc.RoleId, int]]:
+        """Return the neighbours' weighted mean and their degrees; no degrees if the secure sum has failed."""
         try:
-            mean = await self._sum.receive_mean(like)
+            return await self._sum.receive_mean(like), self._sum.degrees
         except SecureSumFailed as error:
             self._report_unmixed(round, "isolated" if len(self._sum.degrees) < 2 else "unmixed", error)
-            return {}
-        return {who: SharedModel(round, mean, degree) for who, degree in self._sum.degrees.items()}
+            return like, {}
 
     async def combine_models(self, mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tensors:
         if self.secure is not None:

@@ -63,38 +63,51 @@ class LateAnswers:
 
 
 class LocalGroupCall(GroupCall[T], Generic[T]):
-    """What `group.call(...)` and `group.call_each(...)` return. Each use has its own answers and deadline."""
+    """What `group.call(...)` and `group.call_each(...)` return; see `GroupCall`."""
 
     def __init__(self, begin: Callable[[], Gathering[T]]) -> None:
         self.begin = begin
+        self._completed: Gathering[T] | None = None
 
     def __await__(self) -> Generator[Any, Any, Replies[T]]:
-        return self.begin().gather().__await__()
+        completed, self._completed = self._completed, None
+        return (self.begin().gather() if completed is None else completed.collect()).__await__()
 
     def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
-        return _Completed(self.begin())
+        self._completed = None
+        return _Completed(self, self.begin())
 
     async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
+        self._completed = None
         return await self.begin().fold(function)
 
 
 class _Completed(AsyncIterator[tuple[RoleId, T]]):
     """The answers of a group call as they arrive. A bare generator would seem complete after a cancellation."""
 
-    def __init__(self, gathering: Gathering[T]) -> None:
+    def __init__(self, call: LocalGroupCall[T], gathering: Gathering[T]) -> None:
         self._answers, self._channel, self._was_cancelled = gathering.as_completed(), gathering.channel, False
+        self._unfinished: tuple[LocalGroupCall[T], Gathering[T]] | None = call, gathering
 
     async def __anext__(self) -> tuple[RoleId, T]:
         if self._was_cancelled:
             cure = "To limit the time, use within(deadline_s=...) on the group"
             raise LifecycleError(f"{self._channel}: the call was cancelled with the wait for its next answer. {cure}.")
+        unfinished, self._unfinished = self._unfinished, None  # after an error, the generator only seems complete
         try:
-            return await anext(self._answers)
+            answer = await anext(self._answers)
         except asyncio.CancelledError:
             self._was_cancelled = True
             raise
+        except StopAsyncIteration:
+            if unfinished is not None:
+                unfinished[0]._completed = unfinished[1]
+            raise
+        self._unfinished = unfinished
+        return answer
 
     async def aclose(self) -> None:
+        self._unfinished = None
         await self._answers.aclose()
 
 
@@ -160,9 +173,13 @@ class Gathering(Generic[T]):
         self._require_quorum()
 
     async def gather(self) -> Replies[T]:
-        """Return all answers, with the late ones of earlier calls."""
+        """Call the members, and return their replies."""
         async for _ in self._outcomes():
             pass
+        return await self.collect()
+
+    async def collect(self) -> Replies[T]:
+        """Return the answers that have arrived, with the late ones of earlier calls."""
         late: dict[RoleId, T] = {}
         for name in self._names:
             late.update(self._late.take(f"{self._attribute}.{name}"))
