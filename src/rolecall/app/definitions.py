@@ -29,7 +29,7 @@ from rolecall.core.files import find_module, name_module
 from rolecall.core.notices import warn_once
 
 logger = logging.getLogger(__name__)
-_TORCH_SETTINGS: Final = {
+_SETTINGS: Final = {
     "torch:set_default_dtype": ("get_default_dtype", "torch.float32"),
     "torch:set_float32_matmul_precision": ("get_float32_matmul_precision", "highest"),
     "torch:use_deterministic_algorithms": ("are_deterministic_algorithms_enabled", "False"),
@@ -38,6 +38,7 @@ _TORCH_SETTINGS: Final = {
         f"torch:backends.{flag}": (f"backends.{flag}", str(flag.endswith(("enabled", "tf32"))))
         for flag in ("mkldnn.enabled", "cudnn.enabled", "cudnn.allow_tf32", "cudnn.deterministic", "cudnn.benchmark")
     },
+    "jax:config.jax_enable_x64": ("config.jax_enable_x64", "False"),
 }
 """The function or attribute that reads each, and its default."""
 _WRAPPERS: Final = (
@@ -69,8 +70,8 @@ def _hash_all(tree: dict[str, Any]) -> dict[str, str]:
     own = [name for name in names if own_file(name.partition(":")[0]) is not None]
     for name in own:
         walk.read(name, _look_up(name))
-    for path, (_, default) in _TORCH_SETTINGS.items() if "torch" in sys.modules else ():
-        if (value := _look_up(path)) != default:
+    for path, (_, default) in _SETTINGS.items():
+        if path.partition(":")[0] in sys.modules and (value := _look_up(path)) != default:
             walk.read(path, value)
     hashes = walk.finish()
     for module in sorted({path.partition(":")[0] for path in hashes}):
@@ -106,8 +107,8 @@ def _look_up(path: str) -> Any:
     """Return the value at a path, without running a property."""
     module, _, attributes = path.partition(":")
     value: Any = find_module(module)
-    if path in _TORCH_SETTINGS:
-        reader, default = _TORCH_SETTINGS[path]
+    if path in _SETTINGS:
+        reader, default = _SETTINGS[path]
         with suppress(RuntimeError):  # the precision has been set for single backends
             return str(found() if callable(found := attrgetter(reader)(value)) else found)
         return default

@@ -23,7 +23,7 @@ from rolecall.architectures.base.training.local import may_keep_memory
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, check_values, with_default
 from rolecall.core.tensors import Tensors
-from rolecall.learn import FedAvgM, Model, OptimizerState, PlanStep, TorchModel, Update, WeightedMean
+from rolecall.learn import FedAvgM, JaxModel, Model, OptimizerState, PlanStep, TorchModel, Update, WeightedMean
 from rolecall.learn.model import LOCAL, NO_TENSORS
 
 __all__ = ("InnerTrainer", "OuterNesterov", "app")
@@ -41,7 +41,7 @@ class InnerState(msgspec.Struct):
 class InnerTrainer(Trainer, takes="local_steps batch_size lr epochs keep_optimizer"):
     """Takes `local_steps` steps per round, and keeps its batch order and optimizer state between rounds.
 
-    A `TorchModel` for which no optimizer was chosen is trained with AdamW.
+    A `TorchModel` or `JaxModel` for which no optimizer was chosen is trained with AdamW.
     """
 
     inner = rc.State(InnerState)
@@ -58,6 +58,8 @@ class InnerTrainer(Trainer, takes="local_steps batch_size lr epochs keep_optimiz
 
     @cached_property
     def _inner_model(self) -> Model:
+        if isinstance(self.model, JaxModel):
+            return self.model._default_to_adam()
         return self.model.with_default_optimizer("adamw") if isinstance(self.model, TorchModel) else self.model
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:

@@ -404,6 +404,7 @@ def train(
     """
     data = dataset_of(data)
     batch_size = resolve_batch_size(data, batch_size)
+    _warn_of_replaced_lr(model, lr)
     if objectives := list_objectives(objective):
         require_support(model, objectives)
     if _is_resumable(model):
@@ -415,9 +416,7 @@ def train(
             params, data, epochs=epochs, steps=steps, batch_size=batch_size, lr=lr, mu=mu, seed=seed, round=round,
             keep_optimizer=keep_optimizer, memory=memory, control=control,
         )  # fmt: skip
-        if not hasattr(model, "check_objectives") and hasattr(trained, "update"):  # torch keeps the order
-            trained = msgspec.structs.replace(trained, update=_reorder(trained.update, "params", params))
-        return _require_frozen(params, trained)
+        return _require_frozen(params, _conform_trained(model, trained, params))
     if control is not None:
         hint = "Give it `train` and `apply_gradient` (see `rolecall.learn.Resumable`), or a torch module"
         raise ConfigError(type(model).__name__, "it cannot add control variates to its gradients", hint=hint)
@@ -431,14 +430,42 @@ def train(
     if mu and not hasattr(model, "fit_proximal"):
         raise ConfigError("mu", f"{type(model).__name__} has no method `fit_proximal`", hint="Give mu=0")
     fit = partial(cast(Proximal, model).fit_proximal, mu=mu) if mu else cast(Trainable, model).fit
-    return _require_frozen(params, Trained(_reorder(fit(params, data, **settings), "params", params)))
+    return _require_frozen(params, Trained(_conform(fit(params, data, **settings), "params", params)))
 
 
-def _reorder(result: T, field: str, params: Tensors) -> T:
-    """Return an update or a gradient with the tensors of its `field` in the order of `params`."""
+def _conform_trained(model: object, trained: Trained, params: Tensors) -> Trained:
+    if hasattr(model, "check_objectives") or not hasattr(trained, "update"):  # torch keeps the order and the parts
+        return trained
+    return msgspec.structs.replace(trained, update=_conform(trained.update, "params", params))
+
+
+def _conform(result: T, field: str, params: Tensors) -> T:
+    """Return an update or a gradient with the tensors of its `field` in the order of `params`, and with their parts."""
     found: Any = getattr(result, field, None)  # its receiver reports a wrong type
-    ordered = order_like(found, params)
-    return result if ordered is found else cast(T, msgspec.structs.replace(cast(Any, result), **{field: ordered}))
+    changes = {field: _mark_like(order_like(found, params), params)}
+    if isinstance(result, Gradient):
+        changes["buffers"] = _mark_like(result.buffers, params)
+    if all(value is getattr(result, name, None) for name, value in changes.items()):
+        return result
+    return cast(T, msgspec.structs.replace(cast(Any, result), **changes))
+
+
+def _mark_like(found: Any, params: object) -> Any:
+    """Return tensors that were made without `parts=` with the parts that they have in `params`."""
+    if not isinstance(found, Tensors) or not isinstance(params, Tensors) or found.spec is params.spec:
+        return found
+    if any(entry.part != "trained" for entry in found.spec):
+        return found
+    known = {entry.signature: entry for entry in params.spec}
+    spec = tuple(known.get(entry.signature, entry) for entry in found.spec)
+    return found.of_spec(spec, "the model's result")
+
+
+def _warn_of_replaced_lr(model: object, lr: float) -> None:
+    """Warn as the adapters do; a builder sees no `default_lr` that only a class's or a function's result has."""
+    own = getattr(model, "default_lr", None)
+    if isinstance(own, int | float) and lr != own and not hasattr(model, "_choose_lr"):
+        warn_once(f"{type(model).__name__}: lr= replaces the model's own learning rate. Give lr={own} to keep it.")
 
 
 def _require_frozen(params: Tensors, trained: Trained) -> Trained:
@@ -488,7 +515,7 @@ def _descended(
     """Make steps of plain SGD, with a proximal term of weight `mu`."""
     start, samples, loss = params, 0, 0.0
     for step in steps:
-        gradient = _reorder(model.gradient(params, data, step=step, **settings), "values", params)
+        gradient = _conform(model.gradient(params, data, step=step, **settings), "values", params)
         if mu:
             held = gradient.values.only("trained") + (params.only("trained") - start.only("trained")) * mu
             gradient = msgspec.structs.replace(gradient, values=gradient.values.replace(held))
@@ -516,11 +543,12 @@ def gradient_at(
     gradient. Roles pass their objectives as `objective`, whose `memory` is replaced by the new one.
     """
     data = dataset_of(data)
+    _warn_of_replaced_lr(model, lr)
     seed = seed if _is_resumable(model) else ShortSeed(seed)
     settings: Any = {"batch_size": resolve_batch_size(data, batch_size), "seed": seed}
     if not getattr(model, "has_own_training", False):
         call = partial(objective.pass_to, model, "gradient") if objective else model.gradient
-        return _reorder(call(params, data, step=step, **settings), "values", params)
+        return _conform(call(params, data, step=step, **settings), "values", params)
     settings |= {"objective": objective, "memory": objective.memory} if objective else {}
     trained = train(model, params, data, steps=range(step, step + 1), lr=lr, round=round, **settings)
     update, state = trained.update, select_state(trained.memory)
@@ -542,7 +570,7 @@ def apply_gradient(
     The model's optimizer continues from its state in `memory`. Running statistics are set to `gradient.buffers`.
     """
     if _is_resumable(model):
-        return model.apply_gradient(params, gradient, lr=lr, memory=memory)
+        return _conform_trained(model, model.apply_gradient(params, gradient, lr=lr, memory=memory), params)
     moved = (params - gradient.values * lr).replace(gradient.buffers)
     return Trained(Update(moved, gradient.samples, gradient.loss))
 

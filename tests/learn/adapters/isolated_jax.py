@@ -13,7 +13,7 @@ import pytest
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import dpsgd, fedavg, ssp
+from rolecall.architectures import diloco, dpsgd, fedavg, ssp
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import JaxModel
 from tests.learn.adapters.common import (
@@ -251,3 +251,31 @@ def test_an_optimizer_function_that_uses_lr_gets_no_warning(optimizer, caplog):
 def test_a_random_key_among_the_parameters_is_named():
     with pytest.raises(rc.errors.ConfigError, match="'rngs' is a random key"):
         JaxModel({"w": np.zeros(2, np.float32), "rngs": jax.random.key(0)}, loss, state="rngs")
+
+
+def error_of_tree(params, x, y):
+    return squared_error(params["w"], x, y)
+
+
+@pytest.mark.parametrize(("given", "used"), [(None, optax.adam), (optax.sgd, optax.sgd)])
+def test_diloco_trains_with_adam_unless_an_optimizer_is_given(given, used):
+    x, y, tree = X[:8].astype(np.float32), TARGETS.y[:8].astype(np.float32), {"w": np.ones(4, np.float32)}
+    options = {"rounds": 1, "local_steps": 5, "lr": 0.01, "outer_lr": 1.0, "outer_momentum": 0.0, "test": TARGETS}
+    history = rc.run_sync(diloco.app(JaxModel(tree, error_of_tree, given), [learn.ArrayDataset(x, y)], **options))
+    optimizer = used(0.01)
+    state = optimizer.init(tree)
+    for _ in range(5):
+        change, state = optimizer.update(jax.grad(error_of_tree)(tree, x, y), state)
+        tree = optax.apply_updates(tree, change)
+    np.testing.assert_allclose(history.final["w"], tree["w"], atol=1e-6)
+
+
+def test_x64_that_workers_lack_is_named(caplog):
+    jax.config.update("jax_enable_x64", True)
+    try:
+        model, data = JaxModel({"w": np.zeros(4)}, error_of_tree), TARGETS
+        with pytest.raises(rc.errors.ApplicationFailed):
+            rc.run_sync(fedavg.app(model, [data], rounds=1), engine="processes")
+    finally:
+        jax.config.update("jax_enable_x64", False)
+    assert "jax_enable_x64" in caplog.text

@@ -197,3 +197,12 @@ def test_fednova_counts_the_batches_of_the_estimator():
     apps = (builder.app(model, sites, test=sites[0], rounds=2, seed=1) for builder in (fednova, fedavg))
     nova, plain = (rc.run_sync(app, engine="sim").final for app in apps)
     assert nova.allclose(plain, atol=1e-7)
+
+
+def test_fitted_estimator_must_have_the_given_sizes_and_labels(caplog):
+    fitted = linear.LogisticRegression().fit(X, CLASSES.y + 1)
+    for sizes in ({"inputs": 4, "classes": 2}, {"inputs": 5, "classes": 3}):
+        with pytest.raises(rc.errors.ConfigError, match="was fitted with"):
+            SklearnModel(fitted, **sizes)
+    SklearnModel(fitted, inputs=4, classes=3)
+    assert "was fitted on labels such as [1, 2, 3]" in caplog.text

@@ -52,6 +52,7 @@ class JaxModel(GradientAdapter):
         jax, optax = _import_jax()
         _jit.cache_clear()
         self._loss, self._optimizer = loss, optax.sgd if optimizer is None else optimizer
+        self._has_chosen_optimizer = optimizer is not None
         self._state = (state,) if isinstance(state, str) else tuple(state)
         if hasattr(self._optimizer, "update"):
             self.default_lr, self._can_set_lr = FIXED_LR, False
@@ -92,6 +93,14 @@ class JaxModel(GradientAdapter):
             seeded._initialize(self._make, seed)
             seeded._make = None
         return seeded
+
+    def _default_to_adam(self) -> Self:
+        """Return the model with Adam, which is AdamW without weight decay, unless it was given an optimizer."""
+        if self._has_chosen_optimizer:
+            return self
+        made = copy.deepcopy(self)
+        made._optimizer = _import_jax()[1].adam
+        return made
 
     @cached_property
     def _can_set_lr(self) -> bool:  # type: ignore[override]

@@ -77,7 +77,20 @@ class SklearnModel(ModelAdapter):
         self._template = self._allocate(ELEMENT_SEED.get() or 0)
         self._params = _read_weights(self._template) * int(self._is_mlp)  # linear models start from zero
         if hasattr(estimator, "n_features_in_"):
+            self._check_fitted(estimator)
             self.load(_read_weights(estimator))
+
+    def _check_fitted(self, estimator: Any) -> None:
+        name = type(estimator).__name__
+        fitted, given = {"inputs": estimator.n_features_in_}, {"inputs": self._inputs}
+        if self._classes is not None:
+            fitted["classes"], given["classes"] = len(labels := estimator.classes_), len(self._classes)
+            if fitted == given and not np.array_equal(labels, self._classes):
+                text = "Your data and the exported estimator number them from 0, in that order"
+                warn_once(f"{name}: it was fitted on labels such as {labels[:3].tolist()}. {text}.")
+        if key := next((key for key in given if fitted[key] != given[key]), None):
+            problem = f"it was fitted with {key}={fitted[key]}, not {given[key]}"
+            raise ConfigError(name, problem, hint="Give that size, or an estimator that is not fitted")
 
     def __getstate__(self) -> dict[str, Any]:
         return {name: value for name, value in vars(self).items() if name != "_template"}

@@ -22,7 +22,7 @@ from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import ElementError, RolecallError, nearest, summary_of
 from rolecall.core.notices import warn_once
 from rolecall.core.on_use import OnUse
-from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for
+from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for, seed_own_model
 from rolecall.runtime.hosting.baselines import Baseline
 from rolecall.runtime.hosting.contents import SCALARS, is_dataset, is_plain_object, is_private, kind_of
 from rolecall.runtime.hosting.element_files import require_savable, restore_element, save_element
@@ -514,6 +514,8 @@ class _Builder:
             options["fitted"] = fitted
         with _drawing(source, seed):
             value = self._called(source.make, **self._with_seed(options))
+            if not is_packaged(source.make):
+                value = self._called(seed_own_model, value, self._seed)
             if source.initialize is not None:
                 initialized = self._called(source.initialize, value)
                 value = value if initialized is None else initialized

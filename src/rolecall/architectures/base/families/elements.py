@@ -20,7 +20,7 @@ from rolecall.architectures.base.training.testers import make_test_sets
 from rolecall.core.annotations import signature_of
 from rolecall.core.data_layout import needs_fitted
 from rolecall.core.errors import ConfigError
-from rolecall.core.randomness import PrivateRandom
+from rolecall.core.randomness import PrivateRandom, seed_own_model
 from rolecall.learn import (
     DEFAULT_BATCH_SIZE,
     FULL_BATCH_SIZE,
@@ -93,7 +93,7 @@ def made_model(make: Any, seed: int = 0, dtype_policy: str | None = None) -> Mod
         return TorchModel(make, seed=seed)
     # These draws give the weights that a class would have from `TorchModel`.
     with PrivateRandom.of_purpose(seed, 0).drawing(once=True), making_model(dtype_policy):
-        made = _adapt(make(), adopt_keras_model)
+        made = seed_own_model(_adapt(make(), adopt_keras_model), seed)
     return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
 
 
