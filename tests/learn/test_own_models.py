@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, allreduce, dedloc, dpsgd, fedavg, fedsgd, gossip, hfl, prsgd, rna, wagma
+from rolecall.architectures import adpsgd, allreduce, dedloc, dpsgd, fedavg, fedsgd, gossip, hfl, prsgd, ps, rna, wagma
 from rolecall.learn import ArrayDataset, Gradient, Score, Update
 
 DATA = ArrayDataset(np.array([[9.0], [11.0]]), np.array([-1.0, 1.0]))
@@ -71,19 +71,33 @@ def test_allreduce_averages_running_statistics_as_a_serial_loop_does():
 )
 def test_results_need_not_repeat_the_parts_of_the_parameters(builder, options):
     data = [ArrayDataset(np.tile(DATA.x + at, (at + 1, 1)), np.tile(DATA.y, at + 1)) for at in range(8)]
-    marked, plain = (
+    marked, *others = (
         rc.run_sync(builder.app(model, data, test=DATA, rounds=3, lr=0.1, **options), engine="sim", seed=1).final
-        for model in (Centred(PARTS), Centred())
+        for model in (Centred(PARTS), Centred(), Centred({"mean": "statistics"}))
     )
-    assert plain.spec == marked.spec and plain.digest() == marked.digest()
+    assert [(each.spec, each.digest()) for each in others] == [(marked.spec, marked.digest())] * 2
 
 
-@pytest.mark.parametrize("model", [Seeded, make_seeded])
-def test_class_or_function_gets_the_initial_weights_of_an_instance(model):
-    def run(model, seed):
-        return rc.run_sync(fedavg.app(model, [DATA], test=DATA, rounds=1, lr=0.003), seed=seed).digest
+def make_pretrained():
+    made = Seeded()
+    made.w = np.full(1, 7.0)
+    return made
 
-    assert run(model, 1) == run(Seeded(), 1) != run(model, 2)
+
+class TakesSeed(Seeded):
+    def __init__(self, seed=0):
+        super().__init__()
+
+
+@pytest.mark.parametrize(("model", "warnings"), [(Seeded(), 0), (Seeded, 1), (make_seeded, 1), (TakesSeed, 0)])
+def test_warning_where_for_run_is_not_called(model, warnings, caplog):
+    rc.run_sync(fedavg.app(model, [DATA] * 2, test=DATA, rounds=1, lr=0.003))
+    assert caplog.text.count("for_run is called only") == warnings
+
+
+def test_weights_that_a_function_has_loaded_are_kept():
+    history = rc.run_sync(fedavg.app(make_pretrained, [DATA], test=DATA, rounds=1, lr=0.003))
+    assert history.final["w"] == pytest.approx(7 - 0.003 * 6)
 
 
 @pytest.mark.parametrize(("model", "warnings"), [(Seeded(), 0), (Seeded, 1), (make_seeded, 1)])
@@ -91,3 +105,43 @@ def test_class_or_function_gets_the_initial_weights_of_an_instance(model):
 def test_warning_for_a_default_rate_that_the_builder_cannot_see(builder, model, warnings, caplog):
     rc.run_sync(builder.app(model, [DATA] * 2, test=DATA, rounds=2))
     assert caplog.text.count("Give lr=0.003 to keep it") == warnings
+
+
+class Constants(Centred):
+    """Leaves its statistics and its counter as they are, and decays all weights, also a frozen one."""
+
+    def parameters(self):
+        values = {"w": self.w, "mean": np.full(1, 0.5), "count": np.full(1, 7), "base": np.ones(1)}
+        return rc.Tensors(values, parts={**PARTS, "base": "frozen"})
+
+    def gradient(self, params, data, **settings):
+        found = super().gradient(params, data)
+        return Gradient(rc.Tensors({**found.values, "base": params["base"]}), len(data), 1.0)
+
+
+@pytest.mark.parametrize("builder", [allreduce, dedloc, rna, fedsgd, ps, dpsgd], ids=lambda each: each.__name__)
+def test_entries_without_new_values_and_frozen_ones_stay_as_they_are(builder):
+    final = rc.run_sync(builder.app(Constants(), [DATA] * 6, test=DATA, rounds=3, lr=0.1), engine="sim", seed=1).final
+    assert [final[name].item() for name in ("mean", "count", "base")] == pytest.approx([0.5, 7, 1])
+    assert final["w"] > 0.2
+
+
+class Reversed(Centred):
+    def gradient(self, params, data, **settings):
+        found = super().gradient(params, data)
+        return Gradient(found.values, len(data), 1.0, rc.Tensors(dict(reversed([*found.buffers.items()]))))
+
+
+def test_buffers_may_come_in_any_order():
+    final = rc.run_sync(fedsgd.app(Reversed(), [DATA] * 2, test=DATA, rounds=2)).final
+    assert (final["mean"].item(), final["count"].item()) == (7.5, 4)
+
+
+class Unmarked(Centred):
+    def parameters(self):
+        return rc.Tensors(dict(super().parameters()))
+
+
+def test_warning_for_buffers_that_count_as_trained(caplog):
+    rc.run_sync(fedsgd.app(Unmarked(), [DATA] * 2, test=DATA, rounds=2))
+    assert caplog.text.count("returns 'mean' in `buffers`") == 1

@@ -299,4 +299,4 @@ def test_an_observer_that_edits_a_metric_changes_no_result(tmp_path):
 
     history = rc.run_sync(APP, observers=[observe], run_dir=tmp_path / "run")
     assert [(each.values["round"], each.values["accuracy"]) for each in history.metrics] == VALUES
-    assert '"accuracy":0.25' in (tmp_path / "run" / "metrics.jsonl").read_text()
+    assert '"accuracy": 0.25' in (tmp_path / "run" / "metrics.jsonl").read_text()

@@ -1,5 +1,7 @@
 """An extension of `SecureMixing` that was written for 0.3.0 is still called."""
 
+from __future__ import annotations
+
 import numpy as np
 from msgspec import structs
 

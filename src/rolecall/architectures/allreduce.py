@@ -27,7 +27,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.collectives.all_reduce import AllReduceAggregator, Vector
 from rolecall.architectures.base.collectives.elastic import ATTEMPTS
-from rolecall.architectures.base.collectives.gradients import step_along
+from rolecall.architectures.base.collectives.gradients import join_buffers, step_along
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.groups import GROUPS, NO_CODEC, NO_LOCAL_STEPS, OuterOptimizer, connect_groups
 from rolecall.architectures.base.families.peers import finish_peers
@@ -194,9 +194,8 @@ class AllReduceWorker(RejoiningReplica):
             self._attempt = attempt
             mine = await self.gradient(self.params, round)
             self._gradient_round = round
-            values = (
-                await merging(self, mine.values, mine.values.replace, mine.buffers) if mine.buffers else mine.values
-            )
+            has_buffers = mine.buffers or any(entry.part != "trained" for entry in self.params.spec)
+            values = await merging(self, mine.values, join_buffers, self.params, mine) if has_buffers else mine.values
             mean = await self.aggregator.reduce(values, round)
             found = await step_along(self, self.params, mean, lr_at(self.lr, round + 1))
             if not attempt.cancel_called:  # else the coordinator has been told that this step was not made

@@ -249,7 +249,7 @@ class Replies(Mapping[RoleId, T_co]):
 class GroupCall(Awaitable[Replies[T_co]], Generic[T_co]):
     """A call of every member of a group: await it for `Replies`, or take answers as they come.
 
-    Each use calls the members again, except that an `await` right after a finished `as_completed` returns its replies.
+    Each use calls the members again, except an `await` that follows a finished `as_completed`: it gets those replies.
     """
 
     @abstractmethod

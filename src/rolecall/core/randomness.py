@@ -679,9 +679,3 @@ def generator(application_seed: int, *key: object) -> np.random.Generator:
     import numpy as np  # not needed to write a role, and half of what importing rolecall would cost
 
     return np.random.Generator(np.random.PCG64(seed_for(application_seed, *key)))
-
-
-def seed_own_model(made: Any, seed: int) -> Any:
-    """Return `for_run(seed)` of a user's model that a class or function has just made, and anything else as it is."""
-    is_model = all(hasattr(type(made), name) for name in ("parameters", "load", "for_run"))
-    return made.for_run(seed) if is_model and not is_packaged(type(made).for_run) else made

@@ -22,11 +22,12 @@ from typing import (
 from weakref import WeakKeyDictionary
 
 import msgspec
+import numpy as np
 
 from rolecall.core.context import HERE, Batchable, Computation, stop_if_cancelled
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
-from rolecall.core.randomness import ShortSeed
+from rolecall.core.randomness import ShortSeed, is_packaged
 from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, join_lazily, order_like
@@ -278,7 +279,7 @@ class Resumable(Parametric, Protocol):
         memory: Tensors | None = None,
         control: Tensors | None = None,
     ) -> Trained:
-        """Train from `params`, continuing from the `memory` of an earlier call."""
+        """Train from `params`, continuing from the `memory` of an earlier call; see `rolecall.learn.train`."""
         ...
 
     def apply_gradient(
@@ -442,22 +443,34 @@ def _conform_trained(model: object, trained: Trained, params: Tensors) -> Traine
 def _conform(result: T, field: str, params: Tensors) -> T:
     """Return an update or a gradient with the tensors of its `field` in the order of `params`, and with their parts."""
     found: Any = getattr(result, field, None)  # its receiver reports a wrong type
-    changes = {field: _mark_like(order_like(found, params), params)}
-    if isinstance(result, Gradient):
-        changes["buffers"] = _mark_like(result.buffers, params)
-    if all(value is getattr(result, name, None) for name, value in changes.items()):
-        return result
-    return cast(T, msgspec.structs.replace(cast(Any, result), **changes))
+    marked = _mark_like(order_like(found, params), params)
+    return result if marked is found else cast(T, msgspec.structs.replace(cast(Any, result), **{field: marked}))
+
+
+def _conform_gradient(model: object, gradient: Gradient, params: Tensors) -> Gradient:
+    """Return a gradient with its values and buffers as `_conform` leaves them, and with zeros for frozen tensors."""
+    if hasattr(model, "check_objectives"):  # torch keeps the order and the parts
+        return gradient
+    gradient = _conform(gradient, "values", params)
+    given: tuple[Any, ...] = (params, getattr(gradient, "values", None), getattr(gradient, "buffers", None))
+    if is_packaged(type(model)) or not all(isinstance(each, Tensors) for each in given):
+        return gradient
+    values, buffers = gradient.values, gradient.buffers
+    if frozen := values.only("frozen"):
+        values = values.replace(Tensors({name: np.zeros_like(array) for name, array in frozen.items()}))
+    buffers = _mark_like(order_like(buffers, params.select({name: name for name in params if name in buffers})), params)
+    if name := next((entry.name for entry in params.spec if entry.part == "trained" and entry.name in buffers), None):
+        problem = f"`gradient` returns {name!r} in `buffers`, but it counts as trained: all-reduce and shards lose it"
+        warn_once(f"{type(model).__name__}: {problem}. Give it a part in `parameters()`, such as 'statistics'.")
+    return msgspec.structs.replace(gradient, values=values, buffers=buffers)
 
 
 def _mark_like(found: Any, params: object) -> Any:
-    """Return tensors that were made without `parts=` with the parts that they have in `params`."""
+    """Return `found` with the parts of `params` where it has the default, "trained"."""
     if not isinstance(found, Tensors) or not isinstance(params, Tensors) or found.spec is params.spec:
         return found
-    if any(entry.part != "trained" for entry in found.spec):
-        return found
     known = {entry.signature: entry for entry in params.spec}
-    spec = tuple(known.get(entry.signature, entry) for entry in found.spec)
+    spec = tuple(known.get(entry.signature, entry) if entry.part == "trained" else entry for entry in found.spec)
     return found.of_spec(spec, "the model's result")
 
 
@@ -515,7 +528,7 @@ def _descended(
     """Make steps of plain SGD, with a proximal term of weight `mu`."""
     start, samples, loss = params, 0, 0.0
     for step in steps:
-        gradient = _conform(model.gradient(params, data, step=step, **settings), "values", params)
+        gradient = _conform_gradient(model, model.gradient(params, data, step=step, **settings), params)
         if mu:
             held = gradient.values.only("trained") + (params.only("trained") - start.only("trained")) * mu
             gradient = msgspec.structs.replace(gradient, values=gradient.values.replace(held))
@@ -548,7 +561,7 @@ def gradient_at(
     settings: Any = {"batch_size": resolve_batch_size(data, batch_size), "seed": seed}
     if not getattr(model, "has_own_training", False):
         call = partial(objective.pass_to, model, "gradient") if objective else model.gradient
-        return _conform(call(params, data, step=step, **settings), "values", params)
+        return _conform_gradient(model, call(params, data, step=step, **settings), params)
     settings |= {"objective": objective, "memory": objective.memory} if objective else {}
     trained = train(model, params, data, steps=range(step, step + 1), lr=lr, round=round, **settings)
     update, state = trained.update, select_state(trained.memory)

@@ -44,3 +44,42 @@ def test_warning_for_a_factory_that_gives_each_process_other_weights(builder, mo
 def test_server_is_compared_with_its_only_client(caplog):
     rc.run_sync(fedavg.app(make, [DATA], rounds=1), engine="processes")
     assert "server/" in caplog.text and caplog.text.count("other values of '0.weight'") == 1
+
+
+class Settings(dict):
+    __getattr__ = dict.get
+
+
+class Reader(rc.Role):
+    settings = rc.element()
+
+    async def main(self):
+        self.log(is_empty=not self.settings)
+
+
+def test_element_that_has_every_attribute_is_no_model():
+    role = rc.RoleSpec(Reader, elements={"settings": rc.ElementSpec(factory=Settings)})
+    app = rc.App(name="x", nodes={"n": rc.NodeSpec()}, roles={"n": {"r": role}})
+    assert rc.run_sync(app, engine="processes").last("is_empty")
+
+
+def make_with_counts():
+    net = nn.Linear(4, 2)
+    net.register_buffer("counts", torch.tensor([os.getpid(), 53]), persistent=False)
+    return net
+
+
+def test_a_few_values_such_as_class_counts_stay_in_their_process(caplog):
+    rc.run_sync(fedavg.app(make_with_counts, [DATA], rounds=1), engine="processes")
+    assert "other values" not in caplog.text
+
+
+def make_with_own_layer():
+    net = make()
+    net.register_buffer(f"table{os.getpid()}", torch.ones(20), persistent=False)
+    return net
+
+
+def test_processes_are_compared_in_the_names_that_they_have_in_common(caplog):
+    rc.run_sync(fedavg.app(make_with_own_layer, [DATA], rounds=1), engine="processes")
+    assert caplog.text.count("other values of '0.weight'") == 1

@@ -320,3 +320,34 @@ def test_a_factory_that_gives_each_role_other_weights_is_named_if_nothing_replac
     notices.forget_warnings()
     rc.run_sync(builder.app(make, [DATA] * 3, rounds=1), engine="sim")
     assert caplog.text.count("other values of '0.weight'") == (is_frozen or builder is allreduce)
+
+
+def with_random_rows(rng):
+    table = np.ones((2000, 100), np.float32)
+    table[70:90] = rng.normal(size=(20, 100))
+    return torch.tensor(table)
+
+
+@pytest.mark.filterwarnings("ignore::PendingDeprecationWarning")
+@pytest.mark.parametrize(
+    "draw",
+    [
+        with_random_rows,
+        lambda rng: torch.tensor(1j * rng.normal(size=20)),
+        lambda rng: torch.tensor(rng.normal(size=(800, 800))).bfloat16().T,
+        lambda rng: [np.matrix(rng.normal(size=(size, size))) for size in (2, 3)],
+        lambda rng: {word: rng.normal(size=3) for word in range(500)},
+    ],
+    ids=["rows", "complex", "large", "matrices", "many"],
+)
+def test_constants_of_any_kind_that_differ_between_roles_are_named(draw, caplog):
+    rng = np.random.default_rng(0)
+
+    def make():
+        net = nn.Linear(4, 2)
+        net.constant = draw(rng)
+        return net
+
+    notices.forget_warnings()
+    rc.run_sync(fedavg.app(make, [DATA] * 2, rounds=1), engine="sim")
+    assert caplog.text.count("other values of 'constant'") == 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -17,7 +17,7 @@ from rolecall.engines.conductor.run_state import RunState, not_deployed
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import WeightsBuilt
 from rolecall.engines.targets import has_protection
-from rolecall.runtime.hosting.sketches import OTHER_WEIGHTS, find_differing_sketch
+from rolecall.runtime.hosting.sketches import OTHER_WEIGHTS, Sketch, find_differing_sketch
 
 if TYPE_CHECKING:
     from rolecall.learn.data.preprocessing import Preprocessing
@@ -37,7 +37,8 @@ class DataAgreement:
         self._tested: dict[RoleId, DataLayout] = {}
         self._folders: dict[str, tuple[dict[str, int], bool]] = {}
         self._warned: set[str] = set()
-        self._weights: dict[Hashable, WeightsBuilt | None] = {}
+        self._weights: dict[str, dict[str, tuple[RoleId, Sketch]] | None] = {}
+        """For each kind of element, who first built each of its constants; None after a warning."""
 
     # ------------------------------------------------------------------------------------------ preprocessing
 
@@ -165,13 +166,14 @@ class DataAgreement:
         source = None if hosting is None else hosting.elements.get(built.element)
         if source is None or source.identity is None:
             return
-        key = source.identity(), frozenset(built.sketches)
-        if key not in self._weights and len(self._weights) >= _MAX_LAYOUTS:
+        if (key := source.identity()) not in self._weights and len(self._weights) >= _MAX_LAYOUTS:
             return
-        first = self._weights.setdefault(key, built)
-        if first is not None and (name := find_differing_sketch(built.sketches, first.sketches)):
+        if (first := self._weights.setdefault(key, {})) is None:
+            return
+        known = {name: first.setdefault(name, (built.role, each))[1] for name, each in built.sketches.items()}
+        if name := find_differing_sketch(built.sketches, known):
             self._weights[key] = None
-            who = f"{built.role} builds it with other values of {name!r} than {first.role} did"
+            who = f"{built.role} builds it with other values of {name!r} than {first[name][0]} did"
             self._run.warn_once(built.element, f"{who}, {OTHER_WEIGHTS}")
 
     def _warn(self, text: str) -> None:

@@ -22,13 +22,13 @@ from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import ElementError, RolecallError, nearest, summary_of
 from rolecall.core.notices import warn_once
 from rolecall.core.on_use import OnUse
-from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for, seed_own_model
+from rolecall.core.randomness import PrivateRandom, building_element, is_packaged, seed_for
 from rolecall.runtime.hosting.baselines import Baseline
 from rolecall.runtime.hosting.contents import SCALARS, is_dataset, is_plain_object, is_private, kind_of
 from rolecall.runtime.hosting.element_files import require_savable, restore_element, save_element
 from rolecall.runtime.hosting.lifecycle import RoleLifecycle
 from rolecall.runtime.hosting.run_cache import RunCache
-from rolecall.runtime.hosting.sketches import OTHER_WEIGHTS, Sketch, find_differing_sketch, sketch_arrays
+from rolecall.runtime.hosting.sketches import MIN_REPORTED, OTHER_WEIGHTS, Sketch, find_differing_sketch, sketch_arrays
 from rolecall.runtime.hosting.snapshot import ElementContents, RoleElements
 from rolecall.runtime.hosting.weights import record_weights
 from rolecall.runtime.messaging.failures import contained
@@ -479,7 +479,7 @@ class _Builder:
             self._instance.node.cache.built.add((self._declared.name, id(self._source.make)))
         if self._source.identity is not None and self._declared.load != "fresh":
             first = self._instance.node.cache.offer(self._declared.name, self._source.identity, value, self._source)
-            if hasattr(value, "_list_constants") and not self._source.restore:  # each node may have its own file
+            if hasattr(type(value), "_list_constants") and not self._source.restore:  # each node may have its own file
                 self._compare_weights(value, first, self._source.identity)
         return value
 
@@ -496,7 +496,7 @@ class _Builder:
             warn_once(f"{element}: each role builds it with other values of {name!r}, {OTHER_WEIGHTS}")
         if node.report_weights is not None and (key := (identity(), with_sent)) not in node.cache.sketched:
             node.cache.sketched.add(key)
-            if sketches := sketch(value):
+            if sketches := {name: each for name, each in sketch(value).items() if each.size >= MIN_REPORTED}:
                 node.on_loop(node.report_weights, self._instance.id, element, sketches)
 
     def _decoded(self, option: Any) -> Any:
@@ -514,8 +514,6 @@ class _Builder:
             options["fitted"] = fitted
         with _drawing(source, seed):
             value = self._called(source.make, **self._with_seed(options))
-            if not is_packaged(source.make):
-                value = self._called(seed_own_model, value, self._seed)
             if source.initialize is not None:
                 initialized = self._called(source.initialize, value)
                 value = value if initialized is None else initialized

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 _TOLERANCE: Final = 1e-3
+_MOST_ARRAYS: Final = 64
+_READ_WHOLE: Final = 1 << 18
 _RUNS: Final = 16
 _RUN_LENGTH: Final = 256
+MIN_REPORTED: Final = 16
+"""The sketch of fewer values stays in its process: it could reveal them, and they may be a site's statistics."""
 OTHER_WEIGHTS: Final = (
     "and no server replaces them. Unless that is intended or they are uninitialized, load the same file everywhere, "
     "create the random generator inside the constructor with a fixed seed, or give a module instead of its class or "
@@ -25,33 +30,41 @@ class Sketch(NamedTuple):
     projection: float
 
 
-def sketch_arrays(arrays: Iterable[Any]) -> Sketch | None:
-    """Return the sketch of some arrays or tensors, or None if they have no real values that can be read."""
+def sketch_arrays(arrays: Sequence[Any]) -> Sketch | None:
+    """Return the sketch of some arrays or tensors, or None if they have no numbers that can be read."""
     import numpy as np  # runs without models need no numpy
 
-    size, samples = 0, []
-    for array in arrays:
-        with suppress(TypeError, ValueError, RuntimeError):  # objects, sparse and quantized tensors, lazy layers
-            samples.append(_sample(array).astype(np.float64, casting="same_kind"))
+    size, squares, projection = 0, 0.0, 0.0
+    for array in arrays[:: len(arrays) // _MOST_ARRAYS + 1]:
+        # Objects, sparse and quantized tensors and lazy layers raise; uninitialized values may overflow.
+        with suppress(TypeError, ValueError, RuntimeError), np.errstate(all="ignore"):
+            values = _sample(array)
+            values = values.real + values.imag if values.dtype.kind == "c" else values
+            values = values.astype(np.float64, casting="same_kind")
+            values[~np.isfinite(values)] = 0.0  # a mask may have infinities
+            squares += float(np.sum(values**2))
+            projection += float(np.sum(values * _make_direction()[: len(values)]))
             size += math.prod(array.shape)
-    if not size:
-        return None
-    with np.errstate(all="ignore"):  # uninitialized values
-        values = np.concatenate(samples)
-        values = np.where(np.isfinite(values), values, 0.0)  # a mask may have infinities
-        weights = np.cos(np.arange(len(values), dtype=np.float64) ** 2)
-        return Sketch(size, float(np.sqrt(np.sum(values**2))), float(np.sum(values * weights)))
+    return Sketch(size, math.sqrt(squares), projection) if size else None
+
+
+@cache
+def _make_direction() -> Any:
+    import numpy as np
+
+    return np.cos(np.arange(_READ_WHOLE, dtype=np.float64) ** 2)
 
 
 def _sample(array: Any) -> Any:
     """Return evenly spaced runs of an array's values, or all of a small one."""
     import numpy as np
 
-    at = np.arange(min(size := math.prod(array.shape), _RUNS * _RUN_LENGTH))
-    if size > len(at):
-        at = at // _RUN_LENGTH * (size - _RUN_LENGTH) // (_RUNS - 1) + at % _RUN_LENGTH
+    at: Any = slice(None)
+    if (size := math.prod(array.shape)) > _READ_WHOLE:
+        run, offset = np.divmod(np.arange(_RUNS * _RUN_LENGTH), _RUN_LENGTH)
+        at = run * (size - _RUN_LENGTH) // (_RUNS - 1) + offset
     if isinstance(array, np.ndarray):
-        return array.flat[at]
+        return np.asarray(array).flat[at]
     values = array.detach().reshape(-1)[at].cpu()
     return (values.double() if values.is_floating_point() else values).numpy()
 

@@ -71,7 +71,7 @@ class SharedStepPeer(CatchUpPeer):
         """Return the next finite gradient with the updated buffers, and the size of its batch."""
         while (gradient := await self.try_gradient(params, self.state.batches)) is None:
             self.state.batches += 1
-        values = await merging(self, params, gradient.values.replace, gradient.buffers)
+        values = await merging(self, params, join_buffers, params, gradient)
         self.state.batches += 1
         return values, gradient.samples
 
@@ -123,6 +123,13 @@ class CommonStepping(rc.Extension, RejoiningReplica):
         extra, common = found.extra
         self.common_state, self.next_common_state = msgspec.convert(common, CommonState), None
         await super().adopt_model(structs.replace(found, extra=extra))
+
+
+def join_buffers(params: Tensors, gradient: Gradient) -> Tensors:
+    """Return a gradient's values with the new statistics and counters; those that it lacks are as in `params`."""
+    untrained = (entry.name for entry in params.spec if entry.part in ("statistics", "counter"))
+    kept = {name: name for name in untrained if name in gradient.values and name not in gradient.buffers}
+    return (gradient.values.replace(params.select(kept)) if kept else gradient.values).replace(gradient.buffers)
 
 
 async def step_along(

@@ -14,13 +14,13 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
-from rolecall.architectures.base.families.model_checks import adapt_to_model
+from rolecall.architectures.base.families.model_checks import adapt_to_model, warn_of_unused_for_run
 from rolecall.architectures.base.families.table_elements import table_element, table_test_element
 from rolecall.architectures.base.training.testers import make_test_sets
 from rolecall.core.annotations import signature_of
 from rolecall.core.data_layout import needs_fitted
 from rolecall.core.errors import ConfigError
-from rolecall.core.randomness import PrivateRandom, seed_own_model
+from rolecall.core.randomness import PrivateRandom
 from rolecall.learn import (
     DEFAULT_BATCH_SIZE,
     FULL_BATCH_SIZE,
@@ -78,6 +78,7 @@ def model_element(model: AnyModel, data: object = None) -> rc.ElementSpec:
         return model
     model = _adapt(model)
     if _is_model(model) and isinstance(model, type):
+        warn_of_unused_for_run(model)
         return rc.ElementSpec(class_=model)
     if not _is_model(model) and not callable(model):
         raise ConfigError("model", f"found {type(model).__name__}, expected an nn.Module, a Model or a class of either")
@@ -93,7 +94,8 @@ def made_model(make: Any, seed: int = 0, dtype_policy: str | None = None) -> Mod
         return TorchModel(make, seed=seed)
     # These draws give the weights that a class would have from `TorchModel`.
     with PrivateRandom.of_purpose(seed, 0).drawing(once=True), making_model(dtype_policy):
-        made = seed_own_model(_adapt(make(), adopt_keras_model), seed)
+        made = _adapt(make(), adopt_keras_model)
+    warn_of_unused_for_run(type(made))
     return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
 
 

@@ -1,4 +1,4 @@
-"""A model's own learning rate, which becomes the default of its builder."""
+"""A model's own learning rate, which becomes the default of its builder, and its own seeding."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.randomness import PrivateRandom, is_packaged
 from rolecall.learn.adapters.keras_model import KerasModel, is_keras_model
 
@@ -56,3 +57,11 @@ def adapt_to_model(build: Build) -> None:
         raise ConfigError("lr", "found a scheduler of torch", hint="Give a number, or a function of the round")
     if "lr" in build.given and getattr(build.model, "_ignores_lr", False) is True:  # the model may be a class
         warn_of_no_effect(build.name, "lr=", "the model's optimizer= sets its own rate", "Use `lr` in that function")
+
+
+def warn_of_unused_for_run(made: type[Any]) -> None:
+    """Warn for a model that a class or function makes: calling its `for_run` could discard pretrained weights."""
+    is_own = hasattr(made, "for_run") and not is_packaged(made.for_run)
+    if is_own and "seed" not in signature_of(made).parameters:
+        hint = "Give an instance if its initial weights should follow the run's seed"
+        warn_once(f"{made.__name__}: for_run is called only if the model is not given as a class or function. {hint}.")
