@@ -59,7 +59,7 @@ class InnerTrainer(Trainer, takes="local_steps batch_size lr epochs keep_optimiz
     @cached_property
     def _inner_model(self) -> Model:
         if isinstance(self.model, JaxModel):
-            return self.model._default_to_adam()
+            return self.model._default_to_adam()  # pyright: ignore[reportPrivateUsage]
         return self.model.with_default_optimizer("adamw") if isinstance(self.model, TorchModel) else self.model
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:

@@ -440,20 +440,19 @@ def _conform_trained(model: object, trained: Trained, params: Tensors) -> Traine
     return msgspec.structs.replace(trained, update=_conform(trained.update, "params", params))
 
 
-def _conform(result: T, field: str, params: Tensors) -> T:
+def _conform(result: T, field: str, params: Tensors, *, with_parts: bool = True) -> T:
     """Return an update or a gradient with the tensors of its `field` in the order of `params`, and with their parts."""
     found: Any = getattr(result, field, None)  # its receiver reports a wrong type
-    marked = _mark_like(order_like(found, params), params)
+    marked = _mark_like(order_like(found, params), params) if with_parts else order_like(found, params)
     return result if marked is found else cast(T, msgspec.structs.replace(cast(Any, result), **{field: marked}))
 
 
 def _conform_gradient(model: object, gradient: Gradient, params: Tensors) -> Gradient:
     """Return a gradient with its values and buffers as `_conform` leaves them, and with zeros for frozen tensors."""
-    if hasattr(model, "check_objectives"):  # torch keeps the order and the parts
-        return gradient
-    gradient = _conform(gradient, "values", params)
+    is_torch = hasattr(model, "check_objectives")
+    gradient = _conform(gradient, "values", params, with_parts=not is_torch)
     given: tuple[Any, ...] = (params, getattr(gradient, "values", None), getattr(gradient, "buffers", None))
-    if is_packaged(type(model)) or not all(isinstance(each, Tensors) for each in given):
+    if is_torch or is_packaged(type(model)) or not all(isinstance(each, Tensors) for each in given):
         return gradient
     values, buffers = gradient.values, gradient.buffers
     if frozen := values.only("frozen"):

@@ -95,7 +95,7 @@ def made_model(make: Any, seed: int = 0, dtype_policy: str | None = None) -> Mod
     # These draws give the weights that a class would have from `TorchModel`.
     with PrivateRandom.of_purpose(seed, 0).drawing(once=True), making_model(dtype_policy):
         made = _adapt(make(), adopt_keras_model)
-    warn_of_unused_for_run(type(made))
+    warn_of_unused_for_run(made)
     return cast(Model, made) if _is_model(made) else TorchModel(lambda: made, seed=seed)
 
 

@@ -59,8 +59,9 @@ def adapt_to_model(build: Build) -> None:
         warn_of_no_effect(build.name, "lr=", "the model's optimizer= sets its own rate", "Use `lr` in that function")
 
 
-def warn_of_unused_for_run(made: type[Any]) -> None:
+def warn_of_unused_for_run(model: object) -> None:
     """Warn for a model that a class or function makes: calling its `for_run` could discard pretrained weights."""
+    made: Any = model if isinstance(model, type) else type(model)
     is_own = hasattr(made, "for_run") and not is_packaged(made.for_run)
     if is_own and "seed" not in signature_of(made).parameters:
         hint = "Give an instance if its initial weights should follow the run's seed"
