@@ -28,24 +28,36 @@ class Learner(rc.Role):
 """
 COMMAND = """
 import runpy, signal
+from rolecall.observe.progress import PlainProgress
 from rolecall.observe.run_directory import RunDirectory
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
-save = RunDirectory.save_model
-RunDirectory.save_model = lambda *args: (signal.raise_signal({number}), save(*args))[1]
+method = {method}
+{method} = lambda *args: (signal.raise_signal({number}), method(*args))[1]
 runpy.run_module("rolecall", run_name="__main__")
 """
 
 
+def run_with_signal(directory, method, number, fails):
+    (directory / "learners.py").write_text(ROLES)
+    role = {"class": "learners:Learner", "options": {"fails": fails}}
+    (directory / "app.json").write_text(json.dumps({"name": "x", "nodes": {"n": {}}, "roles": {"n": {"r": role}}}))
+    script = COMMAND.format(method=method, number=int(number))
+    command = [sys.executable, "-c", script, "run", "app.json", "--engine", "sim"]
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=120)
+    [run] = (directory / "runs").glob("2*")
+    assert json.loads((run / "summary.json").read_text())["status"] == ("failed" if fails else "ok"), done.stderr
+    assert (run / "model.safetensors").exists()
+    return done
+
+
 @pytest.mark.parametrize(("number", "fails"), [(signal.SIGINT, False), (signal.SIGTERM, False), (signal.SIGTERM, True)])
 def test_model_and_summary_are_written(number, fails, tmp_path):
-    (tmp_path / "learners.py").write_text(ROLES)
-    role = {"class": "learners:Learner", "options": {"fails": fails}}
-    app = {"name": "x", "nodes": {"n": {}}, "roles": {"n": {"r": role}}}
-    (tmp_path / "app.json").write_text(json.dumps(app))
-    command = [sys.executable, "-c", COMMAND.format(number=int(number)), "run", "app.json", "--engine", "sim"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
-    assert "Stopping gracefully" in done.stderr and done.returncode == int(fails), done.stderr
-    [directory] = (tmp_path / "runs").glob("2*")
-    assert json.loads((directory / "summary.json").read_text())["status"] == ("failed" if fails else "ok")
-    assert (directory / "model.safetensors").exists()
+    done = run_with_signal(tmp_path, "RunDirectory.save_model", number, fails)
+    assert "Stopping gracefully" in done.stderr and done.returncode == int(fails)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_signal_ends_a_command_that_only_has_to_print(fails, tmp_path):
+    done = run_with_signal(tmp_path, f"PlainProgress.{'failed' if fails else 'finished'}", signal.SIGTERM, fails)
+    assert done.returncode == -signal.SIGTERM

@@ -300,3 +300,22 @@ def test_an_observer_that_edits_a_metric_changes_no_result(tmp_path):
     history = rc.run_sync(APP, observers=[observe], run_dir=tmp_path / "run")
     assert [(each.values["round"], each.values["accuracy"]) for each in history.metrics] == VALUES
     assert '"accuracy": 0.25' in (tmp_path / "run" / "metrics.jsonl").read_text()
+
+
+def test_a_value_that_mlflow_refuses_does_not_cost_those_of_its_batch(tmp_path, monkeypatch):
+    client = pytest.importorskip("mlflow").MlflowClient
+    log_batch, all_logged = client.log_batch, threading.Event()
+
+    def refuse(self, run, metrics=(), **others):
+        if metrics and all_logged.wait(30) and any(each.key == "n/r/bad" for each in metrics):
+            raise ValueError("refused")
+        return log_batch(self, run, metrics=metrics, **others)
+
+    def observe(record):
+        if "bad" in getattr(record, "values", ()):
+            all_logged.set()
+
+    monkeypatch.setattr(client, "log_batch", refuse)
+    rows = [{"round": round, "loss": 1.0} for round in range(1, 11)]
+    rc.run_sync(logging_app(*rows, {"round": 11, "bad": 1}), mlflow=str(tmp_path), observers=[observe])
+    assert read_mlflow(tmp_path)[1] == {"n/r/loss": [(round, 1.0) for round in range(1, 11)]}

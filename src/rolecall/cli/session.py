@@ -194,6 +194,7 @@ class _Session:
         summary = recording.finish(
             history, is_submitted=settings.is_submitted, amend=_evaluated if settings.evaluate else None
         )
+        self._handling.close()  # printing may block, and an abort would now replace the summary
         self._show(lambda: self._reporter.finished(summary))
         return ExitCode.STOPPED if summary.status == "stopped" and app.until != "stopped" else ExitCode.OK
 
@@ -266,10 +267,12 @@ class _Session:
         self._show(lambda: self._reporter.finished(summary))
         return ExitCode.OK
 
-    def failed(self, failure: Failure) -> None:
+    def failed(self, failure: Failure, *, is_in_timer: bool = False) -> None:
         """Write and show the failure of the run."""
         if self._recording is not None:
             failure = self._recording.fail(failure)
+        if not is_in_timer:  # only the main thread may change signal handlers
+            self._handling.close()
         self._show(lambda: self._reporter.failed(failure))
 
     def close(self) -> None:
@@ -354,7 +357,7 @@ class _Session:
 
     def _last_words(self, exit_code: int) -> None:
         failure = failure_of(Aborted(exit_code - 128))
-        self.failed(failure)
+        self.failed(failure, is_in_timer=True)
         report_failure(failure, debug=False)
 
 

@@ -455,13 +455,16 @@ def _conform_gradient(model: object, gradient: Gradient, params: Tensors) -> Gra
     if is_torch or is_packaged(type(model)) or not all(isinstance(each, Tensors) for each in given):
         return gradient
     values, buffers = gradient.values, gradient.buffers
-    if frozen := values.only("frozen"):
-        values = values.replace(Tensors({name: np.zeros_like(array) for name, array in frozen.items()}))
+    if moved := [entry.name for entry in values.spec if entry.part == "frozen" and values[entry.name].any()]:
+        zeros = Tensors({name: np.zeros_like(values[name]) for name in moved})
+        gradient = msgspec.structs.replace(gradient, values=values.replace(zeros))
+    if not buffers:
+        return gradient
     buffers = _mark_like(order_like(buffers, params.select({name: name for name in params if name in buffers})), params)
     if name := next((entry.name for entry in params.spec if entry.part == "trained" and entry.name in buffers), None):
         problem = f"`gradient` returns {name!r} in `buffers`, but it counts as trained: all-reduce and shards lose it"
         warn_once(f"{type(model).__name__}: {problem}. Give it a part in `parameters()`, such as 'statistics'.")
-    return msgspec.structs.replace(gradient, values=values, buffers=buffers)
+    return msgspec.structs.replace(gradient, buffers=buffers)
 
 
 def _mark_like(found: Any, params: object) -> Any:

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import datetime
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -193,9 +194,13 @@ class _Feed:
         try:
             self._tracker.log(batch)
         except Exception as error:  # each library has its own
+            if len(batch) > 1:  # one refused value must not cost the others
+                for values in takewhile(lambda _: not self._is_abandoned, batch):
+                    self._send([values])
+                return
             if not self._is_failing:
                 logger.warning("%s is missing metrics of %s: %s", self._kind, batch[0].role, summary_of(error))
-            self._refused_values += sum(map(len, batch))
+            self._refused_values += len(batch[0])
             self._is_failing = True
         else:
             self._is_failing = False

@@ -206,3 +206,10 @@ def test_fitted_estimator_must_have_the_given_sizes_and_labels(caplog):
             SklearnModel(fitted, **sizes)
     SklearnModel(fitted, inputs=4, classes=3)
     assert "was fitted on labels such as [1, 2, 3]" in caplog.text
+
+
+@pytest.mark.parametrize("labels", [{}, {"classes_": [1, 2, 3]}])
+def test_weights_that_were_assigned_to_an_estimator_are_loaded(labels):
+    estimator = linear.LogisticRegression()
+    vars(estimator).update(coef_=np.full((3, 4), 2.0), intercept_=np.full(3, 2.0), n_features_in_=4, **labels)
+    assert all((each == 2).all() for each in SklearnModel(estimator, inputs=4, classes=3).parameters().values())

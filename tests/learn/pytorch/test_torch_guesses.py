@@ -337,8 +337,9 @@ def with_random_rows(rng):
         lambda rng: torch.tensor(rng.normal(size=(800, 800))).bfloat16().T,
         lambda rng: [np.matrix(rng.normal(size=(size, size))) for size in (2, 3)],
         lambda rng: {word: rng.normal(size=3) for word in range(500)},
+        lambda rng: torch.tensor(np.where(rng.random(100) < 0.5, 0, -np.inf)),
     ],
-    ids=["rows", "complex", "large", "matrices", "many"],
+    ids=["rows", "complex", "large", "matrices", "many", "mask"],
 )
 def test_constants_of_any_kind_that_differ_between_roles_are_named(draw, caplog):
     rng = np.random.default_rng(0)

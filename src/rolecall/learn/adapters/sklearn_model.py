@@ -84,7 +84,8 @@ class SklearnModel(ModelAdapter):
         name = type(estimator).__name__
         fitted, given = {"inputs": estimator.n_features_in_}, {"inputs": self._inputs}
         if self._classes is not None:
-            fitted["classes"], given["classes"] = len(labels := estimator.classes_), len(self._classes)
+            labels = np.asarray(getattr(estimator, "classes_", self._classes))  # its weights may have been assigned
+            fitted["classes"], given["classes"] = len(labels), len(self._classes)
             if fitted == given and not np.array_equal(labels, self._classes):
                 text = "Your data and the exported estimator number them from 0, in that order"
                 warn_once(f"{name}: it was fitted on labels such as {labels[:3].tolist()}. {text}.")

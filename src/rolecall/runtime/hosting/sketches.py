@@ -41,7 +41,7 @@ def sketch_arrays(arrays: Sequence[Any]) -> Sketch | None:
             values = _sample(array)
             values = values.real + values.imag if values.dtype.kind == "c" else values
             values = values.astype(np.float64, casting="same_kind")
-            values[~np.isfinite(values)] = 0.0  # a mask may have infinities
+            np.nan_to_num(values, copy=False, posinf=1.0, neginf=-1.0)  # a mask may have infinities
             squares += float(np.sum(values**2))
             projection += float(np.sum(values * _make_direction()[: len(values)]))
             size += math.prod(array.shape)
