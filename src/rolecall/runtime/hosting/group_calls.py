@@ -75,7 +75,10 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
 
     def as_completed(self) -> AsyncIterator[tuple[RoleId, T]]:
         self._completed = None
-        return _Completed(self, self.begin())
+        return _Completed(self.begin(), self._keep_completed)
+
+    def _keep_completed(self, gathering: Gathering[T]) -> None:
+        self._completed = gathering
 
     async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
         self._completed = None
@@ -85,29 +88,20 @@ class LocalGroupCall(GroupCall[T], Generic[T]):
 class _Completed(AsyncIterator[tuple[RoleId, T]]):
     """The answers of a group call as they arrive. A bare generator would seem complete after a cancellation."""
 
-    def __init__(self, call: LocalGroupCall[T], gathering: Gathering[T]) -> None:
-        self._answers, self._channel, self._was_cancelled = gathering.as_completed(), gathering.channel, False
-        self._unfinished: tuple[LocalGroupCall[T], Gathering[T]] | None = call, gathering
+    def __init__(self, gathering: Gathering[T], on_end: Callable[[Gathering[T]], None]) -> None:
+        self._answers, self._channel, self._was_cancelled = gathering.as_completed(on_end), gathering.channel, False
 
     async def __anext__(self) -> tuple[RoleId, T]:
         if self._was_cancelled:
             cure = "To limit the time, use within(deadline_s=...) on the group"
             raise LifecycleError(f"{self._channel}: the call was cancelled with the wait for its next answer. {cure}.")
-        unfinished, self._unfinished = self._unfinished, None  # after an error, the generator only seems complete
         try:
-            answer = await anext(self._answers)
+            return await anext(self._answers)
         except asyncio.CancelledError:
             self._was_cancelled = True
             raise
-        except StopAsyncIteration:
-            if unfinished is not None:
-                unfinished[0]._completed = unfinished[1]
-            raise
-        self._unfinished = unfinished
-        return answer
 
     async def aclose(self) -> None:
-        self._unfinished = None
         await self._answers.aclose()
 
 
@@ -130,12 +124,16 @@ class Gathering(Generic[T]):
         self._attribute, self._names = attribute, sorted({bound.name for bound in calls.values()})
         self.channel = f"{attribute}.{'/'.join(self._names) or '?'}"
 
-    async def as_completed(self) -> AsyncGenerator[tuple[RoleId, T]]:
-        """Yield the answers in the order of arrival."""
+    async def as_completed(
+        self, on_end: Callable[[Gathering[T]], None] | None = None
+    ) -> AsyncGenerator[tuple[RoleId, T]]:
+        """Yield the answers in the order of arrival; call `on_end` unless that fails or is left early."""
         async with aclosing(self._outcomes()) as outcomes:
             async for role in outcomes:
                 if role in self.answers:
                     yield role, self.answers[role]
+        if on_end is not None:
+            on_end(self)
 
     async def fold(self, function: Callable[[RoleId, T], Awaitable[V]]) -> Replies[V]:
         """Pass the answers to `function` in the order of the group."""

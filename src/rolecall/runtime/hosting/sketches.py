@@ -8,11 +8,13 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Final, NamedTuple
 
+import numpy as np
+
+from rolecall.runtime.hosting.weights import sample_runs
+
 _TOLERANCE: Final = 1e-3
 _MOST_ARRAYS: Final = 64
 _READ_WHOLE: Final = 1 << 18
-_RUNS: Final = 16
-_RUN_LENGTH: Final = 256
 MIN_REPORTED: Final = 16
 """The sketch of fewer values stays in its process: it could reveal them, and they may be a site's statistics."""
 OTHER_WEIGHTS: Final = (
@@ -32,13 +34,12 @@ class Sketch(NamedTuple):
 
 def sketch_arrays(arrays: Sequence[Any]) -> Sketch | None:
     """Return the sketch of some arrays or tensors, or None if they have no numbers that can be read."""
-    import numpy as np  # runs without models need no numpy
-
     size, squares, projection = 0, 0.0, 0.0
     for array in arrays[:: len(arrays) // _MOST_ARRAYS + 1]:
         # Objects, sparse and quantized tensors and lazy layers raise; uninitialized values may overflow.
         with suppress(TypeError, ValueError, RuntimeError), np.errstate(all="ignore"):
-            values = _sample(array)
+            parts = sample_runs(array) if math.prod(array.shape) > _READ_WHOLE else [array]
+            values = np.concatenate([_flatten(part) for part in parts])
             values = values.real + values.imag if values.dtype.kind == "c" else values
             values = values.astype(np.float64, casting="same_kind")
             np.nan_to_num(values, copy=False, posinf=1.0, neginf=-1.0)  # a mask may have infinities
@@ -50,23 +51,14 @@ def sketch_arrays(arrays: Sequence[Any]) -> Sketch | None:
 
 @cache
 def _make_direction() -> Any:
-    import numpy as np
-
     return np.cos(np.arange(_READ_WHOLE, dtype=np.float64) ** 2)
 
 
-def _sample(array: Any) -> Any:
-    """Return evenly spaced runs of an array's values, or all of a small one."""
-    import numpy as np
-
-    at: Any = slice(None)
-    if (size := math.prod(array.shape)) > _READ_WHOLE:
-        run, offset = np.divmod(np.arange(_RUNS * _RUN_LENGTH), _RUN_LENGTH)
-        at = run * (size - _RUN_LENGTH) // (_RUNS - 1) + offset
-    if isinstance(array, np.ndarray):
-        return np.asarray(array).flat[at]
-    values = array.detach().reshape(-1)[at].cpu()
-    return (values.double() if values.is_floating_point() else values).numpy()
+def _flatten(array: Any) -> Any:
+    if not isinstance(array, np.ndarray):
+        array = array.detach().cpu()
+        array = (array.double() if array.is_floating_point() else array).numpy()
+    return np.asarray(array).ravel()
 
 
 def find_differing_sketch(sketches: Mapping[str, Sketch], others: Mapping[str, Sketch]) -> str | None:

@@ -77,17 +77,20 @@ def hash_roughly(arrays: Iterable[Any]) -> str | None:
 def _hash_array(array: Any, *, is_sampled: bool) -> bytes:
     """Return a hash of an array or of evenly spaced runs of its values; empty if it cannot be read."""
     with suppress(*_UNHASHABLE):
-        hashed, parts = hashlib.blake2b(str(tuple(array.shape)).encode(), digest_size=16), [array]
-        if is_sampled:
-            flat = array.detach().reshape(-1) if is_torch(array) else array.flat
-            last = math.prod(array.shape) - _RUN_LENGTH
-            starts = (last * run // (_SAMPLE_RUNS - 1) for run in range(_SAMPLE_RUNS))
-            parts = [flat[start : start + _RUN_LENGTH] for start in starts]
-        for dtype, values in map(raw_parts, parts):
+        hashed = hashlib.blake2b(str(tuple(array.shape)).encode(), digest_size=16)
+        for dtype, values in map(raw_parts, sample_runs(array) if is_sampled else [array]):
             hashed.update(dtype.encode())
             hashed.update(raw_bytes(values))
         return hashed.digest()
     return b""
+
+
+def sample_runs(array: Any) -> list[Any]:
+    """Return evenly spaced runs of the values of a large array or tensor."""
+    flat = array.detach().reshape(-1) if is_torch(array) else array.flat
+    last = math.prod(array.shape) - _RUN_LENGTH
+    starts = (last * run // (_SAMPLE_RUNS - 1) for run in range(_SAMPLE_RUNS))
+    return [flat[start : start + _RUN_LENGTH] for start in starts]
 
 
 def _count_bytes(array: Any) -> int:
