@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 import multiprocessing
+import sys
 import threading
 
 import anyio
@@ -50,6 +52,18 @@ def test_observer_stops_the_run_with_any_event(kind, engine):
             stop.set()
 
     assert rc.run_sync(counting(10**9), engine=engine, stop=stop, observers=observe).status == "stopped"
+
+
+@pytest.mark.parametrize("engine", ["local", "sim", pytest.param("processes", marks=pytest.mark.integration)])
+def test_observer_that_exits_stops_the_run_and_keeps_its_results(engine, tmp_path):
+    def observe(record):
+        if isinstance(record, Metric):
+            sys.exit(3)
+
+    with pytest.raises(SystemExit) as exited:
+        rc.run_sync(counting(10**9), engine=engine, observers=observe, run_dir=tmp_path / "run")
+    assert exited.value.code == 3
+    assert json.loads((tmp_path / "run" / "summary.json").read_text())["status"] == "stopped"
 
 
 def test_another_thread_stops_the_run():

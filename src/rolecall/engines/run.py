@@ -55,7 +55,7 @@ from rolecall.observe.failures import causes
 from rolecall.observe.trace_recorder import record_trace
 from rolecall.observe.trackers import tracked
 from rolecall.runtime.hosting.context import check_target
-from rolecall.runtime.hosting.event_loop import Interrupts, run_aside, run_on_loop
+from rolecall.runtime.hosting.event_loop import Interrupts, ProgramExit, run_aside, run_on_loop
 from rolecall.wire.transport.sockets import is_exhausted, out_of_descriptors
 
 if TYPE_CHECKING:
@@ -121,7 +121,8 @@ async def run(
         overrides: parameters to override, such as `"rounds=3"`, or limits, such as `"limits.message_bytes=8e9"`.
             Give them again when you resume.
         observers: called with every record (metrics, changes of status, dead letters, log lines) as it arrives. An
-            observer's error is logged and does not affect the others; after ten errors it is no longer called.
+            observer's error is logged and does not affect the others; after ten errors it is no longer called. If it
+            calls `sys.exit`, the run stops as with `stop`, and the program exits once the results are saved.
         verify_messages: encode and decode every message, as between nodes, and check that nothing changes after it was
             sent.
         heartbeat_timeout_s: a node is lost after this many seconds of silence; replaces the application's,
@@ -202,6 +203,8 @@ async def run(
     if engine not in ("local", "sim") and (line := script_line()) is not None:
         await anyio.to_thread.run_sync(_require_importable, deployed.app, engine, line)
 
+    exits: list[SystemExit] = []
+
     async def execute(checkpoints: str | Path | None, default_trace: Path | None, *recorders: Observer) -> History:
         nonlocal deployed
         trace_dir = trace if trace is not None else default_trace
@@ -209,9 +212,14 @@ async def run(
         if kept is not None:
             await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming or is_requeued)
             deployed = await anyio.to_thread.run_sync(restore_layers, deployed, kept)
+
+        def exit_later(error: SystemExit) -> None:
+            exits.append(error)
+            state.stop.set()
+
         state = RunState(
             deployed,
-            [*recorders, *map(_Guarded, observers)],
+            [*recorders, *(_Guarded(observer, exit_later) for observer in observers)],
             verify_messages=verify_messages,
             stop=anyio.Event(),
             states=states,
@@ -256,7 +264,7 @@ async def run(
         return await tracked(deployed.app, places, body, is_stopped)
 
     if run_dir is None:
-        return await execute(checkpoints, None)
+        return _exit_or_return(exits, await execute(checkpoints, None))
     from rolecall.engines.recording import record_script
     from rolecall.observe.run_directory import RunOptions
 
@@ -278,7 +286,13 @@ async def run(
         min_nodes=None if min_nodes is None else int(min_nodes),
         wait_for_nodes_s=None if wait_for_nodes_s is None else float(wait_for_nodes_s),
     )
-    return await record_script(execute, deployed, Path(run_dir), recorded, checkpoints, resume)
+    return _exit_or_return(exits, await record_script(execute, deployed, Path(run_dir), recorded, checkpoints, resume))
+
+
+def _exit_or_return(exits: list[SystemExit], history: History) -> History:
+    if exits:
+        raise ProgramExit(exits[0].code) from exits[0]
+    return history
 
 
 def check_membership(app: App, engine: str, min_nodes: int | None, wait_for_nodes_s: float | None) -> None:
@@ -401,8 +415,8 @@ def require_engine(name: str) -> None:
 class _Guarded:
     """An observer whose errors and edits reach neither the run nor what the other observers are told."""
 
-    def __init__(self, observer: Observer) -> None:
-        self._observer, self._errors = observer, 0
+    def __init__(self, observer: Observer, on_exit: Callable[[SystemExit], None]) -> None:
+        self._observer, self._on_exit, self._errors = observer, on_exit, 0
 
     def __call__(self, record: Record) -> None:
         if self._errors >= _OBSERVER_ERRORS:
@@ -411,6 +425,9 @@ class _Guarded:
             record = Metric(record.time_s, record.role, dict(record.values))
         try:
             self._observer(record)
+        except SystemExit as error:
+            self._errors = _OBSERVER_ERRORS
+            self._on_exit(error)
         except Exception:
             self._errors += 1
             last = "; it is no longer called" if self._errors == _OBSERVER_ERRORS else ""
