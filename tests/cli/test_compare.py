@@ -195,6 +195,9 @@ def test_a_file_a_codec_of_ones_own_and_the_best_of_a_sweep(
     assert per_message["mine upload=own_contender:Mine"] == pytest.approx(0.75 * per_message["plain lr=0.1"], rel=0.02)
     assert all(row["bytes"] <= 2e5 for row in done.of("compared"))
     assert "to accuracy 0.2" in Path("summary.svg").read_text()
+    finished = {run.name: run for run in Comparison.load("compare").runs if run.error is None}
+    Path("compare/comparison.json").unlink()  # as after a kill
+    assert {run.name: run for run in Comparison.load("compare").runs} == finished
 
 
 @pytest.mark.parametrize(("text", "seeds"), [("3", [0, 1, 2]), ("7,", [7]), ("3,5,3", [3, 5])])

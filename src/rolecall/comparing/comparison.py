@@ -20,11 +20,11 @@ from rolecall.app.importing import modules, sources
 from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.comparing.api import measure_application
-from rolecall.comparing.contenders import OptionText, builder_file, find_contender, read_option
+from rolecall.comparing.contenders import OptionText, builder_file, find_contender
 from rolecall.comparing.fingerprints import Fingerprint
 from rolecall.comparing.meter import BudgetUnit, Measured, Point
 from rolecall.comparing.runs import ComparedRun
-from rolecall.comparing.workload import Workload, application, apply_dataset, read_overrides, shared_work
+from rolecall.comparing.workload import Workload, application, apply_dataset, read_overrides, read_varied, shared_work
 from rolecall.core.errors import ConfigError, DataError
 from rolecall.core.files import write_whole
 from rolecall.learn.data.loading import about, load
@@ -122,15 +122,12 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 def run_of(spec: RunSpec, **outcome: Any) -> ComparedRun:
     """Return the run of a specification with its points, or its error."""
-    texts = {key: text for key, text in read_overrides(spec.overrides).items() if key in spec.varied}
-    values = {key: read_option(key, text) for key, text in texts.items()}
-    options = {key: str(texts[key]) if isinstance(value, list | dict) else value for key, value in values.items()}
     contender = spec.contender or spec.architecture
     return ComparedRun(
         name=spec.label,
         contender=contender,
         seed=spec.seed,
-        options=options,
+        options=read_varied(spec.overrides, spec.varied),
         unprotected=spec.unprotected,
         main_metric=spec.main_metric,
         on_clients=spec.amount.on_clients,

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
+
+from msgspec import structs
 
 from rolecall.app.spec import App, with_fields
 from rolecall.comparing.points import Point
@@ -18,8 +19,9 @@ from rolecall.core.scores import RUN_MODEL
 from rolecall.core.tensors import Tensors
 from rolecall.engines.history import History
 from rolecall.engines.recording import Recording, describe_run
+from rolecall.observe.events import absences
 from rolecall.observe.failures import failure_of
-from rolecall.observe.run_directory import RunDirectory
+from rolecall.observe.run_directory import RunDirectory, clean_name
 from rolecall.observe.trace_recorder import TraceRecorder, default_trace_directory
 from rolecall.runtime.messaging.tracing import TraceBuffer
 
@@ -37,9 +39,10 @@ class ComparedRecording:
         self._is_first = is_first
         self._recording: Recording | None = None
         self._app = with_fields(app, name=name)
-        stem = re.sub(r"[^\w.=-]+", "-", name, flags=re.ASCII).strip("-.") or "run"
-        if len(stem) > 100:  # the names of a sweep differ at their end
-            stem = f"{stem[:30]}-{stem[-69:]}"
+        self._absences: list[Metric] = []
+        stem = clean_name(name, also="=")
+        if len(encoded := stem.encode()) > 100:  # the names of a sweep differ at their end
+            stem = (encoded[:30] + b"-" + encoded[-69:]).decode(errors="ignore")
         self._path = parent / f"{stem}-seed{app.seed}"
         self._trace = ExitStack()
         self.timeline: TraceBuffer | None = None
@@ -81,6 +84,8 @@ class ComparedRecording:
 
     def record(self, record: Record) -> None:
         """Write one record of the application."""
+        if isinstance(record, Metric) and "left_out" in record.values:
+            self._absences.append(record)
         if self._recording is not None:
             with self._writing():
                 self._recording.record(record)
@@ -100,7 +105,10 @@ class ComparedRecording:
         history = History(
             app=self._app, status="ok", metrics=[], returned={}, states={}, final=None, digest="", wall_s=wall_s
         )
+        facts = {"epsilon": points[-1].epsilon if points else None, "left_out": absences(self._absences)}
         if self._recording is not None:
             with self._writing():
                 self._recording.directory.save_model(final)
-                self._recording.finish(history, is_submitted=False)
+                self._recording.finish(
+                    history, is_submitted=False, amend=lambda made, _: structs.replace(made, **facts)
+                )

@@ -246,7 +246,7 @@ class Comparison:
             hint = "Use .csv or .tsv for a spreadsheet, .json for Comparison.load, or Comparison.plot for a figure"
             raise ConfigError(str(path), f"a comparison cannot be saved as {path.suffix}", hint=hint)
         if (separator := _SEPARATORS.get(path.suffix.lower())) is None:
-            runs = [structs.replace(run, models={}) for run in self.runs]
+            runs = [structs.replace(run, models={}, options=_spell_infinities(run.options)) for run in self.runs]
             write_whole(path, [json.encode(_Stored(runs, self.target)), b"\n"])
             return
         records = self.records()
@@ -260,6 +260,8 @@ class Comparison:
     @classmethod
     def load(cls, path: str | Path) -> Comparison:
         """Read the JSON file of `save`, or the directory `--out` of `rolecall compare`.
+
+        A directory without `comparison.json`, as after a kill, has only the runs that succeeded, and no target.
 
         Raises:
             DataError: it holds no results.
@@ -292,6 +294,11 @@ class Comparison:
 class _Stored(msgspec.Struct):
     runs: list[ComparedRun]
     target: float | None = None
+
+
+def _spell_infinities(options: dict[str, Any]) -> dict[str, Any]:
+    """Return options with text for the numbers that JSON lacks, which would else become None."""
+    return {key: str(x) if isinstance(x, float) and not math.isfinite(x) else x for key, x in options.items()}
 
 
 def _escape_formula(cell: object) -> object:

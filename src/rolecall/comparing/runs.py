@@ -12,6 +12,7 @@ import numpy.typing as npt
 
 from rolecall.comparing.meter import Measured, Point
 from rolecall.comparing.points import choose_metric
+from rolecall.comparing.workload import read_varied
 from rolecall.core.decoding import decode_unicode
 from rolecall.core.errors import DataError
 from rolecall.core.tensors import Tensors
@@ -90,7 +91,8 @@ class _StoredSpec(msgspec.Struct):
     contender: str | None = None
     unprotected: tuple[str, ...] = ()
     main_metric: str | None = None
-    overrides: Any = None
+    overrides: tuple[str, ...] = ()
+    varied: tuple[str, ...] = ()
     work: Any = None
     amount: Any = None
 
@@ -122,6 +124,8 @@ def read_runs(directory: Path) -> list[ComparedRun]:
         is_mixed |= settings.setdefault(spec.label, own) != own
         names: dict[str, Any] = {"name": spec.label, "contender": spec.contender or spec.architecture}
         names |= {"seed": spec.seed, "main_metric": spec.main_metric}
+        names["options"] = read_varied(spec.overrides, spec.varied) if spec.varied else {}
+        names["on_clients"] = spec.amount.get("on_clients") if isinstance(spec.amount, dict) else None
         runs.append(ComparedRun(**names, points=measured.points, wall_s=measured.wall_s, unprotected=spec.unprotected))
     if not runs:
         raise DataError(directory, "there are no results of rolecall compare in it")

@@ -64,6 +64,13 @@ def read_overrides(overrides: Sequence[str], flag: str = "--set") -> dict[str, O
     return found
 
 
+def read_varied(overrides: Sequence[str], varied: Sequence[str]) -> dict[str, Any]:
+    """Return the values that a sweep has set, as numbers or text."""
+    texts = {key: text for key, text in read_overrides(overrides).items() if key in varied}
+    values = {key: read_option(key, text) for key, text in texts.items()}
+    return {key: str(texts[key]) if isinstance(value, list | dict) else value for key, value in values.items()}
+
+
 def _take_data_options(options: Mapping[str, Any], dataset: str) -> tuple[str, dict[str, Any]]:
     """Return the data set, and the options without `data.dataset` and with `partition` for `data.partition`."""
     found = {"partition" if key == "data.partition" else key: value for key, value in options.items()}

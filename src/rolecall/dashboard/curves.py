@@ -43,6 +43,7 @@ class _Point:
     time_s: float = 0.0
     total: float = 0.0
     count: float = 0
+    records: int = 0
     low: float = math.inf
     high: float = -math.inf
     is_finite: bool = True
@@ -67,6 +68,7 @@ class _Track:
         if point is None:
             point = self.points[x] = _Point()
         point.time_s = max(point.time_s, metric.time_s)
+        point.records += 1
         point.samples = _read_counted_samples(metric)
         if not abs(value) < _LARGEST:
             self.not_finite += 1
@@ -76,6 +78,17 @@ class _Track:
         point.count += weight
         point.low = min(point.low, value)
         point.high = max(point.high, value)
+
+    def list_settled(self) -> list[float]:
+        """Return the rounds, except those that only some roles ended, and before all had ended an earlier one."""
+        settled, complete_s = [], 0.0
+        for x, point in sorted(self.points.items()):
+            if point.records >= len(self.roles):
+                complete_s = max(complete_s, point.time_s)
+            elif point.time_s < complete_s:
+                continue
+            settled.append(x)
+        return settled
 
     def mean_at(self, x: float) -> float | None:
         point = self.points.get(x)
@@ -151,7 +164,8 @@ class CurveIndex:
         if axis == "samples" and not self._trained:
             return PlottedCurve(note="No role has logged its samples as `trained`.")
         count_at = self._sum_samples() if axis == "samples" else bytes_at
-        xs = list(line.points)
+        xs = list(line.points) if axis == "round" else line.list_settled()
+        is_uneven = len(xs) < len(line.points)
         begin_s, end_s = traced
         if axis == "bytes":
             xs = [x for x in xs if (not begin_s or begin_s < line.points[x].time_s) and line.points[x].time_s <= end_s]
@@ -160,7 +174,7 @@ class CurveIndex:
         spread, band_at = self._band(name, line)
         curve = PlottedCurve(clock=line.clock if axis == "round" else axis, spread=spread)
         groups = _group(sorted(xs, key=lambda x: x if axis == "round" else line.points[x].time_s))
-        notes = []
+        notes = ["Rounds that only the faster roles have reached are not drawn."] if is_uneven else []
         if axis == "bytes" and begin_s:
             notes.append("Bytes are counted since the resume, and earlier rounds are not drawn.")
         if len(groups[0]) > 1:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -131,7 +132,8 @@ class History(msgspec.Struct, kw_only=True):
         Args:
             name: the metric.
             over: the x axis: a metric such as `round`; or, unless they were logged with it, `time_s`, `samples` or
-                `bytes` as in `records`. With several roles, a round is then placed where the last of them logged it.
+                `bytes` as in `records`. With several roles, there is then a point where the last of them logged a
+                round. It has their newest values, which for asynchronous peers may be of later rounds.
             role: the roles to use, as a pattern: `client3/trainer`, or `client*/trainer` for the mean of all. If roles
                 of several names log the metric, the default is the name with the fewest roles, such as `coordinator`,
                 and among equally few, that of `App.model`.
@@ -197,14 +199,12 @@ class History(msgspec.Struct, kw_only=True):
             return self.curve(name, name, role) if name != over else []  # raises what is wrong with the name
         chosen = set(map(id, found))
         has_several = len({metric.role for metric in found}) > 1
-        groups: dict[object, list[tuple[float, Metric]]] = {}
+        placed: list[tuple[object, float, Metric]] = []
         for index, (metric, costs) in enumerate(zip(self.metrics, self._costs(), strict=True)):
             if id(metric) in chosen:
                 moment = ("round", metric.values["round"]) if "round" in metric.values else costs[over]
-                key = moment if has_several else index
-                groups.setdefault(key, []).append((float(costs[over]), metric))
-        points = [(group[-1][0], average_metric(name, [m.values for _, m in group])) for group in groups.values()]
-        return sorted(points, key=lambda point: point[0])
+                placed.append((moment if has_several else index, float(costs[over]), metric))
+        return sorted(_average_newest(name, placed), key=lambda point: point[0])
 
     def _logged(self, role: str | None, *names: str) -> list[Metric]:
         """Return the metrics that have all these names, of the roles of a pattern or of the kind that is rarest."""
@@ -231,6 +231,29 @@ class History(msgspec.Struct, kw_only=True):
 
     def __repr__(self) -> str:
         return f"History({self.app.name!r}, {self.status}, {len(self.metrics)} metrics, digest {self.digest or 'none'})"
+
+
+def _average_newest(name: str, placed: Sequence[tuple[object, float, Metric]]) -> Iterator[tuple[float, float]]:
+    """Yield a point at the end of each round: the mean of the newest values of the roles in any unfinished round.
+
+    Asynchronous peers are in different rounds at one time, so the mean of one round would mix old and new scores.
+    """
+    roles: dict[object, set[RoleId]] = {}
+    for round, _, metric in placed:
+        roles.setdefault(round, set()).add(metric.role)
+    ends = {round: index for index, (round, _, _) in enumerate(placed)}
+    begun, active = set[object](), Counter[RoleId]()
+    newest: dict[RoleId, tuple[object, list[Mapping[str, Any]]]] = {}
+    for index, (round, x, metric) in enumerate(placed):
+        if round not in begun:
+            begun.add(round)
+            active.update(roles[round])
+        if metric.role not in newest or newest[metric.role][0] != round:
+            newest[metric.role] = round, []
+        newest[metric.role][1].append(metric.values)
+        if index == ends[round]:
+            yield x, average_metric(name, [values for role in active if role in newest for values in newest[role][1]])
+            active -= Counter(roles[round])
 
 
 def history_of(

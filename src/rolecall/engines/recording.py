@@ -251,6 +251,7 @@ def _summary(history: History, info: RunInfo, series: Series) -> Summary:
         epsilon=epsilon if isinstance(epsilon, float) else None,
         stopped_early=any(isinstance(stop, int) and stop >= first for stop in stops),
         best_round=history.best_round,
+        resumed_round=history.resumed_round,
         lost_nodes=history.lost_nodes,
         failures=history.failures,
     )

@@ -213,17 +213,22 @@ class Series:
         """Return the latest accuracy or loss on the test data, or else on the held-out data of clients."""
         if measure in self._secondary:
             return self._secondary[measure].last()
-        names = self.names()
-        return next((self.last(name) for name in (measure, f"client_{measure}") if name in names), None)
+        if (key := self._choose_key(None)) is None:  # other roles may log the metric that the user has named
+            return None
+        tracks = (self._tracks.get((key[0], name)) for name in (measure, f"client_{measure}"))
+        return next((track.last() for track in tracks if track is not None and track.has_number), None)
 
     def _primary_key(self) -> tuple[str, str] | None:
-        if (choice := (self.named, self.holder)) not in self._primary:
+        return self._choose_key(self.named)
+
+    def _choose_key(self, named: str | None) -> tuple[str, str] | None:
+        if (choice := (named, self.holder)) not in self._primary:
             keys = (key for key, track in self._tracks.items() if track.has_number)
-            self._primary[choice] = min(keys, key=self._place, default=None)
+            self._primary[choice] = min(keys, key=lambda key: self._place(key, named), default=None)
         return self._primary[choice]
 
-    def _place(self, key: tuple[str, str]) -> tuple[int, int, bool]:
-        rank = rank_metric(key[1], self.named, is_secondary=self._secondary.get(key[1]) is self._tracks[key])
+    def _place(self, key: tuple[str, str], named: str | None) -> tuple[int, int, bool]:
+        rank = rank_metric(key[1], named, is_secondary=self._secondary.get(key[1]) is self._tracks[key])
         return (
             (rank, 0, False) if rank == UNRANKED else (rank, *rank_group(key[0], self._tracks[key].roles, self.holder))
         )

@@ -315,6 +315,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     `lost_nodes` has the reason for each node that was lost, and `failures` what was done about each role that failed.
     `main_metric` is the name of the run's main metric, and `main_value` its last value.
     `epsilon` is the privacy spent; `stopped_early` says that its budget or early stopping ended the run.
+    After a resume, `resumed_round` is the round of the checkpoint, and `wall_s` counts from there.
     """
 
     status: Status
@@ -338,6 +339,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     returned: dict[str, Any] = {}
     left_out: dict[str, Absence] = {}
     best_round: int | None = None
+    resumed_round: int | None = None
     lost_nodes: dict[str, str] = {}
     failures: list[RoleFailure] = []
 

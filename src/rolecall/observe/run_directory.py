@@ -111,6 +111,13 @@ def read_options(directory: Path) -> RunOptions | None:
         raise DataError(file, f"the file is damaged: {error}", "Delete it, and give the options again") from error
 
 
+def clean_name(name: str, also: str = "") -> str:
+    """Return a name for a directory: letters and digits of any script, `_.-`, and the characters in `also`."""
+    cleaned = re.sub(rf"[^\w.{re.escape(also)}-]+", "-", unicodedata.normalize("NFC", name)).strip("-.") or "run"
+    encoding = sys.getfilesystemencoding()  # which is ASCII in a locale without UTF-8
+    return cleaned.encode(encoding, "replace").decode(encoding).replace("?", "-")
+
+
 class Saveable(Protocol):
     """What can write itself to a file: tensors."""
 
@@ -146,10 +153,7 @@ class RunDirectory:
 
         Runs of one name begun in the same second are numbered: `...-fedavg`, `...-fedavg-2`.
         """
-        safe_name = re.sub(r"[^\w.-]+", "-", unicodedata.normalize("NFC", name)).strip("-.")[:_NAME_LENGTH] or "run"
-        encoding = sys.getfilesystemencoding()  # which is ASCII in a locale without UTF-8
-        safe_name = safe_name.encode(encoding, "replace").decode(encoding).replace("?", "-")
-        stem = f"{now:%Y%m%d-%H%M%S}-{safe_name}"
+        stem = f"{now:%Y%m%d-%H%M%S}-{clean_name(name)[:_NAME_LENGTH]}"
         try:
             runs_dir.mkdir(parents=True, exist_ok=True)
             return cls(new_directory(runs_dir, stem))

@@ -1,0 +1,93 @@
+"""The numbers in curves and summaries are those of the run, also with uneven peers, a resume or a comparison."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter
+from statistics import fmean
+
+import pytest
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures import easgd, fedavg, gossip
+from rolecall.comparing import Comparison
+from rolecall.dashboard.curves import CurveIndex
+from rolecall.learn import LogisticRegression
+
+
+def read_summary(directory):
+    return json.loads((directory / "summary.json").read_text())
+
+
+@pytest.fixture(scope="module", params=[None, 2], ids=["complete", "stopped early"])
+def uneven(request):
+    options = {"rounds": 100, "lr": 0.5, "test_every": 5, "devices": [1, 1, 1, 0.2], "early_stopping": request.param}
+    history = rc.run_sync(gossip.app(LogisticRegression, "digits", clients=4, **options), engine="sim", seed=1)
+    last_rounds = {row["role"]: row["round"] for row in history.records() if "accuracy" in row}
+    assert (len(set(last_rounds.values())) > 1) == bool(request.param)
+    return history
+
+
+def test_a_curve_over_time_has_the_newest_score_of_each_peer(uneven):
+    rows = [row for row in uneven.records() if "accuracy" in row]
+    common = min({row["role"]: row["round"] for row in rows}.values())
+    end_s = max(row["time_s"] for row in rows if row["round"] == common)  # then only fast peers are left
+    curve = [(x, y) for x, y in uneven.curve("accuracy", over="time_s") if x <= end_s]
+    assert len(curve) >= common // 5
+    for time_s, found in curve:
+        newest = {row["role"]: row["accuracy"] for row in rows if row["time_s"] <= time_s}
+        assert found == pytest.approx(fmean(newest.values()))
+
+
+def test_the_dashboard_does_not_mix_late_rounds_of_fast_peers_with_early_ones(uneven):
+    index = CurveIndex()
+    for metric in uneven.metrics:
+        index.add(metric)
+    by_round, by_time = (index.curve("accuracy", axis, lambda _: None, (0, 1)) for axis in ("round", "time"))
+    common = min(Counter(metric.role for metric in uneven.metrics if "accuracy" in metric.values).values())
+    assert common > 1 and by_time.y == by_round.y[:common]
+
+
+def test_a_curve_over_time_has_only_the_clients_of_each_round():
+    app = fedavg.app(LogisticRegression, "digits", clients=6, rounds=4, fraction=0.5)
+    history = rc.run_sync(app, engine="sim", seed=1)
+    by_round, by_time = (history.curve("train_loss", over, role="client*/trainer") for over in ("round", "time_s"))
+    assert [y for _, y in by_time] == pytest.approx([y for _, y in by_round])
+
+
+def test_the_main_metric_does_not_change_whose_accuracy_is_in_the_summary(tmp_path):
+    app = easgd.app(LogisticRegression, "digits", clients=4, rounds=16, main_metric="min train_loss")
+    history = rc.run_sync(app, engine="sim", seed=1, run_dir=tmp_path / "run")
+    score = LogisticRegression().evaluate(history.final, rc.learn.test_set("digits"))
+    summary = read_summary(history.run_dir)
+    assert (summary["accuracy"], summary["loss"]) == pytest.approx((score.accuracy, score.loss))
+
+
+def test_the_summary_of_a_resumed_run_says_from_which_round_its_time_counts(tmp_path):
+    found = []
+    for rounds in (2, 3):
+        app = fedavg.app(LogisticRegression, "digits", clients=2, rounds=rounds)
+        history = rc.run_sync(app, seed=1, checkpoints=tmp_path / "kept", resume="last", run_dir=tmp_path / "run")
+        found.append(read_summary(history.run_dir)["resumed_round"])
+    assert found == [None, 2]
+
+
+def test_the_directories_of_a_comparison_have_its_names_and_its_epsilon(tmp_path):
+    options = {"clients": 4, "rounds": 2, "seeds": 1, "privacy": "central(1.0, clip=0.5)", "run_dir": tmp_path}
+    compared = rc.compare({"λ-Fed": fedavg, "联邦": fedavg}, LogisticRegression, "digits", **options)
+    for row in compared.summary():
+        assert read_summary(tmp_path / f"{row['name']}-seed0")["epsilon"] == row["epsilon"] > 0
+
+
+def test_the_directory_of_a_comparison_names_the_clients_that_were_late(tmp_path):
+    options = {"clients": 3, "rounds": 2, "seeds": 1, "devices": [1, 1, 1e-6], "deadline_s": 5, "quorum": 2}
+    rc.compare([fedavg], LogisticRegression, "digits", run_dir=tmp_path, **options)
+    assert list(read_summary(tmp_path / "fedavg-seed0")["left_out"]) == ["client3/trainer"]
+
+
+def test_a_saved_comparison_keeps_an_infinite_option_as_text(tmp_path):
+    [run] = rc.compare([fedavg], LogisticRegression, "digits", clients=2, rounds=1, seeds=1).runs
+    Comparison([structs.replace(run, options={"limit": math.inf, "lr": 0.1})]).save(tmp_path / "a.json")
+    assert Comparison.load(tmp_path / "a.json").runs[0].options == {"limit": "inf", "lr": 0.1}
