@@ -175,16 +175,14 @@ class ExchangeAggregator(SharingRole, PeerCaller):
     async def averaged_with(self, neighbour: ExchangeAggregator) -> bool:
         self.averaging = True
         try:
-            asked = present_among(self.neighbours, [neighbour.id])
+            asked = present_among(self.neighbours, [neighbour.id]).within(wait_for_transfers=True)
             channel: Any = ExchangeAggregator.exchange
             mine: Tensors | Encoded = self.params
             if is_encoded := self.exchange_sharing is not None:
                 channel = ExchangeAggregator.exchange_encoded
                 async with self.changing:
                     mine = await self._encode_shared(self.params, self.state.merged)
-            theirs: rc.Replies[Any] = await self.call_peers(
-                asked, self.state.asked, channel, mine, wait_for_transfers=True
-            )
+            theirs: rc.Replies[Any] = await self.call_peers(asked, self.state.asked, channel, mine)
             self._has_failed = not all(isinstance(error, rc.Refused) for error in theirs.failures.values())
             if not theirs:
                 return False

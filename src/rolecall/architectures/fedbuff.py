@@ -52,6 +52,7 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
 
     update_rule: Rule | None = rc.element(optional=True)
     optimizer: ServerOptimizer | None = rc.element(optional=True)
+    server_optimizer = None  # the element is named `optimizer` here
     buffer = rc.State(UpdateBuffer)
     receives = "change"
 
@@ -59,9 +60,7 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
     server_lr: float = rc.option(1.0, "the learning rate of that step", above=0)
     distinct: bool = rc.option(False, "a client whose update is in the buffer waits, so a step has K different clients")
 
-    @property
-    def server_optimizer(self) -> ServerOptimizer | None:  # type: ignore[override]  # pyright: ignore[reportIncompatibleVariableOverride]
-        """The element `optimizer`, which this server has in place of its base's."""
+    def _get_server_optimizer(self) -> ServerOptimizer | None:
         return self.optimizer
 
     async def _prepare(self) -> None:

@@ -81,8 +81,8 @@ class PushAggregator(PeerCaller):
         if self.changing_graph is not None:
             group = present_among(group, self.changing_graph.receivers_of(self, step))
         ranks = self.rng("push", step).permutation(len(group))[: self.fanout]
-        some = group.only(group.ids[int(rank)] for rank in ranks)
-        await self.call_peers(some, step + 1, PushAggregator.accept, model, late="ignore", wait_for_transfers=True)
+        some = group.only(group.ids[int(rank)] for rank in ranks).within(wait_for_transfers=True)
+        await self.call_peers(some, step + 1, PushAggregator.accept, model, late="ignore")
 
     @rc.service(allow="neighbours")
     async def accept(self, model: AgedModel) -> None:

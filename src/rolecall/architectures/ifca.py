@@ -107,7 +107,7 @@ class ClusterCoordinator(PersonalCoordinator):
         least = min(self.least_updates, max(map(len, groups)))  # if no cluster has enough, the rule raises its error
         for index, updates in enumerate(groups):
             if len(updates) >= least:
-                await self.aggregator.begin_round(round, f"cluster{index}")
+                await self.aggregator._announce_round(round, f"cluster{index}")  # pyright: ignore[reportPrivateUsage]
                 if self.least_updates > 1:  # a robust rule keeps its tolerance when clients fail
                     missing = self._count_missing(sent, index) if len(updates) >= self.least_updates else 0
                     await self.aggregator._expect_exactly(len(updates) + missing)  # pyright: ignore[reportPrivateUsage]

@@ -28,7 +28,7 @@ from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.groups import GROUPS, NO_COMMON_MODEL, GroupCodec, assemble_groups
 from rolecall.architectures.base.families.peers import TrainingSettings, prepare_peers
-from rolecall.architectures.base.host import derive_data_seed, merging
+from rolecall.architectures.base.host import derive_data_seed, merging, warn_once
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.architectures.base.training.local import count_samples
@@ -178,7 +178,14 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         hooks = ("on_start", "on_end", *(["adjust_gradients"] if getattr(self.model, "clip_norm", None) else []))
         objectives = getattr(self, "local_objective", ())
         has_hook = any(overrides(each, hook) for each in objectives for hook in hooks)
-        return has_hook or has_own_hook(type(self), "run_steps")
+        has_own_steps = has_own_hook(type(self), "run_steps")
+        if not has_own_hook(type(self), "gradient", "try_gradient"):
+            return has_hook or has_own_steps
+        if has_hook:
+            warn_once(self, None, "its override of `gradient` is not called, since an objective acts around each step.")
+        elif has_own_steps:
+            warn_once(self, None, "its override of `run_steps` is not called, since it steps along its own `gradient`.")
+        return has_hook
 
     async def _next_batch(self) -> tuple[Dataset, int]:
         """Return the data of the next step, and the number of its batch in their sequence of epochs."""

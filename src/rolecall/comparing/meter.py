@@ -285,7 +285,7 @@ class _Meter:
             elif client.home == instance.id.home:
                 self._client_models[client] = held
         if (round := round_of(state)) is not None:
-            self._rounds[instance.id] = round + (0 if server is None else server.round_progress)
+            self._rounds[instance.id] = round + (0 if server is None else server._ended_fraction)
         mean_round = sum(self._rounds.values()) / len(self.models) if self._rounds else None
         before = self._cost
         sent = self._sim.world.sent_bytes, self._sim.world.sent_messages

@@ -105,6 +105,6 @@ class CatchUpPeer(ElasticAllReduce, Peer):
         if replicas.ids[0] == self.id:
             before = self._reachable or sorted(self._absences.missing)  # some may have left in the first round
             for who in [who for who in before if who not in replicas]:
-                await self.report_loss(rc.errors.RoleLost(who, "it has left the group", "unknown"), round)
+                await self._report_lost_role(rc.errors.RoleLost(who, "it has left the group", "unknown"), round)
         self._reachable = tuple(replicas.ids)
         self.state.reachable_peers = len(replicas) if round > self.state.downloaded_round else 0

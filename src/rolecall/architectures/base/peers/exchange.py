@@ -57,17 +57,17 @@ class PeerCaller(Tolerant):
         channel: Callable[[R], Endpoint[..., M]],
         *args: object,
         late: Late = "cancel",
-        wait_for_transfers: bool = False,
     ) -> rc.Replies[M]:
         """Call a service of some peers, and return the replies that arrive within `deadline_s`.
 
         Peers that fail, are lost or are late are reported for `round` (counted from 1). A refusal is not a failure.
-        `late` and `wait_for_transfers` are those of `Group.within`.
+        `late` is that of `Group.within`; the group keeps its own `wait_for_transfers`.
 
         Raises:
             LimitExceeded: the message or a reply is too large to be sent.
         """
-        peers = peers.within(quorum=0, deadline_s=self.deadline_s, late=late, wait_for_transfers=wait_for_transfers)
+        waits = peers._within.wait_for_transfers  # pyright: ignore[reportPrivateUsage]
+        peers = peers.within(quorum=0, deadline_s=self.deadline_s, late=late, wait_for_transfers=waits)
         replies = await peers.call(channel, *args)
         failures = {who: error for who, error in replies.failures.items() if not isinstance(error, rc.Refused)}
         for error in failures.values():

@@ -129,7 +129,7 @@ class Matchmaker(Tolerant):
         The total becomes infinite once a member has asked to join the step's group, so that all others join too.
         """
         began_s = anyio.current_time()
-        total = await self._call_leader(step, None, Matchmaker.tally_progress, step, amount, self._round_trip_s)
+        total = await self._call_leader(step, None, Matchmaker._tally_timed, step, amount, self._round_trip_s)
         self._round_trip_s = anyio.current_time() - began_s
         return total
 
@@ -175,7 +175,7 @@ class Matchmaker(Tolerant):
         overdue_s = now_s - (self.deadline_s or math.inf) / 4
         return tuple(who for who, since_s in suspects.items() if since_s <= overdue_s or is_lost(self, who))
 
-    async def report_loss(self, error: rc.errors.RoleLost, round: int) -> None:
+    async def _report_lost_role(self, error: rc.errors.RoleLost, round: int) -> None:
         """Report a role that this member has lost, unless only their link is broken and this member is excluded for it.
 
         Each end takes the other for lost. The later one is excluded, unless the earlier one has several broken links.
@@ -251,7 +251,13 @@ class Matchmaker(Tolerant):
                 ticket.decided.set()
 
     @rc.service(concurrent=True, allow="members")
-    async def tally_progress(self, step: int, amount: float, round_trip_s: float = 0.0) -> float:
+    async def _tally_timed(self, step: int, amount: float, round_trip_s: float) -> float:
+        if rc.caller() != self.id:
+            self._desk.round_trips_s[rc.caller()] = round_trip_s
+        return await self.tally_progress(step, amount)
+
+    @rc.service(concurrent=True, allow="members")
+    async def tally_progress(self, step: int, amount: float) -> float:
         """Note the caller's progress towards a step, and return the total.
 
         The leader's own call takes as long as the others' do, or it would contribute more than they can.
@@ -259,9 +265,7 @@ class Matchmaker(Tolerant):
         await self._require_links(step, None)
         desk = self._desk
         desk.progress[rc.caller()] = (step, amount)
-        if rc.caller() != self.id:
-            desk.round_trips_s[rc.caller()] = round_trip_s
-        elif (usual_s := statistics.median_low(list(desk.round_trips_s.values()) or [0.0])) > NEAR_S:
+        if rc.caller() == self.id and (usual_s := statistics.median_low(desk.round_trips_s.values() or [0.0])) > NEAR_S:
             await anyio.sleep(min(POLL_S, usual_s))
         if self._is_late(rc.caller(), step) or any(ticket.request.step >= step for ticket in desk.tickets.values()):
             return math.inf

@@ -72,14 +72,14 @@ class _Combiner(rc.Role):
     _read_elements: frozenset[str] = frozenset()
 
     @rc.service
-    async def begin_round(self, round: int, model: str = "") -> None:
+    async def _announce_round(self, round: int, model: str = "") -> None:
         """Tell the transforms of the result which round it is, and which model if there are several."""
         self._round, self._read_elements = round, frozenset()
         if isinstance(self, Transforming):
             self.transform_state.announced = round, model
 
     @rc.service
-    async def end_round(self) -> None:
+    async def _check_used_parts(self) -> None:
         """Raise `ConfigError` if the result of the round has not passed the transforms; warn of other parts."""
         if isinstance(self, Transforming):
             self.transform_state.announced = None

@@ -240,16 +240,16 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
     async def _run_round(self, round: int, params: Tensors) -> Tensors:
         """Run a round, and report the transforms, the rule or the optimizer that an override has bypassed."""
         is_watched = has_transforms(self, "on_result") or not self._has_watched_aggregator
-        is_watched &= hasattr(self._aggregator, "begin_round")
+        is_watched &= hasattr(self._aggregator, "_announce_round")
         empty_rounds = self._empty_rounds
         self._clients_at_start = len(self.clients)
         if is_watched:
-            await self._tell_aggregator(lambda: self._aggregator.begin_round(round))
+            await self._tell_aggregator(lambda: self._aggregator._announce_round(round))
         merged = await super()._run_round(round, params)
         if self._empty_rounds == empty_rounds and self._selected != []:  # a Poisson sample may be empty
             self._require_server_transforms()
             if is_watched and merged is not params:  # an aggregator may wait for more updates
-                await self._tell_aggregator(lambda: self._aggregator.end_round())
+                await self._tell_aggregator(lambda: self._aggregator._check_used_parts())
                 self._has_watched_aggregator = True
         return merged
 

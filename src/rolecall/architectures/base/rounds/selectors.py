@@ -17,6 +17,7 @@ from rolecall.architectures.base.tolerance import Tolerant, answered
 from rolecall.architectures.base.training.local import train_locally
 from rolecall.architectures.base.training.testers import DataReport, DataReporter
 from rolecall.architectures.base.training.trainers import Trainer, TrainingReport, Worker
+from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
@@ -113,9 +114,17 @@ class LossSelector(_ShareSelector):
         most = min(len(failed), self.count(clients))
         retried = draw_members(self.rng("retry", round), failed, most * round // 4 - most * (round - 1) // 4)
         ranks = losses | dict.fromkeys(failed, -math.inf) | dict.fromkeys(retried, math.inf)
-        chosen = self._choose_lowest(clients, lambda client: -ranks.get(client, math.inf))
-        self._losses = losses | dict.fromkeys(chosen, -math.inf)  # until they report
-        return chosen
+        return self._choose_lowest(clients, lambda client: -ranks.get(client, math.inf))
+
+    def _guard_handler(self, channel: Channel[Any, Any], handler: Callable[..., Any]) -> Callable[..., Any]:
+        guarded = super()._guard_handler(channel, handler)
+
+        async def select(*args: Any, **kwargs: Any) -> Any:
+            chosen = await guarded(*args, **kwargs)  # an override may have changed the choice
+            self._losses = {**self._losses, **dict.fromkeys(chosen, -math.inf)}  # until they report
+            return chosen
+
+        return select if channel.name == "select" else guarded
 
     @trainers.on_leave
     async def _forget_subscription(self, who: rc.RoleId) -> None:

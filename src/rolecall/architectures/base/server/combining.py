@@ -85,6 +85,9 @@ class MergingServer(SamplingServer):
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
     _has_moved = False
 
+    def _get_server_optimizer(self) -> ServerOptimizer | None:
+        return self.server_optimizer
+
     async def _prepare(self) -> None:
         await super()._prepare()
         self.progress.optimizer = resume_optimizer(self, self.progress, self.progress.optimizer)
@@ -92,7 +95,8 @@ class MergingServer(SamplingServer):
     async def round(self, round: int, params: Tensors) -> Tensors:
         version, params = self.version, await super().round(round, params)
         if self.version > version and not self._has_moved:
-            for name, part in ("rule", getattr(self, "update_rule", None)), ("optimizer", self.server_optimizer):
+            parts = {"rule": getattr(self, "update_rule", None), "optimizer": self._get_server_optimizer()}
+            for name, part in parts.items():
                 if part is not None:
                     warn_once(self, name, "%s= has no effect unless the code that calls `set_model` applies it.", name)
         return params
@@ -103,7 +107,7 @@ class MergingServer(SamplingServer):
         combined = await transform_change(
             self, "on_result", combined, params, round=round, samples=samples, step=self.version
         )
-        if self.server_optimizer is not None:
-            combined, state = await merging(self, params, step_trained, self.server_optimizer, params, combined, state)
+        if (optimizer := self._get_server_optimizer()) is not None:
+            combined, state = await merging(self, params, step_trained, optimizer, params, combined, state)
         self.set_model(combined)
         return state

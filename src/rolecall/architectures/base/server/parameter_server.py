@@ -147,7 +147,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         return self.progress.version
 
     @property
-    def round_progress(self) -> float:
+    def _ended_fraction(self) -> float:
         """The fraction of the current round's jobs that have ended."""
         return min(1.0, self.jobs_done / self._workers_in_round)
 

@@ -18,11 +18,12 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import extend_role
-from rolecall.architectures.base.host import merging, repeat_round
+from rolecall.architectures.base.host import merging, repeat_round, warn_once
 from rolecall.architectures.base.rounds.trees import derive_deadline
 from rolecall.architectures.base.server.gradients import GradientMean, GradientServer, make_gradient
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.worker import Job, Push, PushWorker
+from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.architectures.base.training.local import copy_states, restore_states
 from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
 from rolecall.core.tensor_buffers import Spec
@@ -126,20 +127,25 @@ class ParameterShard(ServerLink):
 
     @rc.service
     async def step(self, lr: float, staleness: int, scale: float = 1.0) -> None:
-        """Take an optimizer step along the running mean."""
+        """Take an optimizer step along the running mean, at `scale` times the rate."""
         self._require_loaded()
         mean, self._mean = self._mean, GradientMean()
-        await self.step_along(*await merging(self, self._tensors, mean.result), lr, staleness, scale)
-
-    @rc.service
-    async def step_along(self, values: Tensors, buffers: Tensors, lr: float, staleness: int, scale: float) -> None:
-        """Take an optimizer step along a gradient of the shard's tensors, at `scale` times the rate."""
-        self._require_loaded()
+        values, buffers = await merging(self, self._tensors, mean.result)
         gradient = await merging(self, self._tensors, make_gradient, self._tensors, values, buffers, staleness)
         step = partial(_step_part, self.model, self._tensors, gradient, memory=self.state.memory)
         found = await self.compute(scale_step, self.model, step, self._tensors, lr, scale, cost=0)
         self._tensors = found.update.params
         self.state.memory = found.memory
+
+    @rc.service
+    async def _step_along(
+        self, values: Tensors, buffers: Tensors, lr: float, staleness: int, scale: float = 1.0
+    ) -> None:
+        self._require_loaded()
+        if has_own_hook(type(self), "push", "add"):
+            warn_once(self, None, "its override of `push` or `add` is not called: the server needs whole gradients.")
+        await merging(self, self._tensors, self._mean.add, values, buffers, 1.0)
+        await (self.step(lr, staleness) if scale == 1 else self.step(lr, staleness, scale))
 
     def _require_loaded(self) -> None:
         if not self._is_loaded:
@@ -255,16 +261,18 @@ class ShardCoordinator(rc.Extension, GradientServer):
     async def _step(self, lr: float, staleness: int, scale: float) -> None:
         if self._needs_whole_gradients():
             return await super()._step(lr, staleness, scale)
-        if scale == 1 or await self.compute(follows_lr, self.model, cost=0):  # an override may not take `scale`
-            await self._all_shards.call(ParameterShard.step, lr * scale, staleness)
-        else:
-            await self._all_shards.call(ParameterShard.step, lr, staleness, scale)
+        await self._all_shards.call(ParameterShard.step, *await self._list_step_arguments(lr, staleness, scale))
         self.progress.version += 1
+
+    async def _list_step_arguments(self, lr: float, staleness: int, scale: float) -> Any:
+        is_plain = scale == 1 or await self.compute(follows_lr, self.model, cost=0)  # an override may not take `scale`
+        return (lr * scale, staleness) if is_plain else (lr, staleness, scale)
 
     async def _apply_gradient(self, values: Tensors, buffers: Tensors, lr: float, staleness: int, scale: float) -> None:
         parts = await merging(self, values, split_tensors, values, self._names)
-        statistics, step = split_tensors(buffers, self._names), ParameterShard.step_along
-        await self._all_shards.call_each(lambda shard: step.bind(parts[shard], statistics[shard], lr, staleness, scale))
+        statistics, step = split_tensors(buffers, self._names), ParameterShard._step_along  # pyright: ignore[reportPrivateUsage]
+        arguments = await self._list_step_arguments(lr, staleness, scale)
+        await self._all_shards.call_each(lambda shard: step.bind(parts[shard], statistics[shard], *arguments))
         self.progress.version += 1
 
 
