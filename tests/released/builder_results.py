@@ -213,15 +213,17 @@ def summarize(history):
     }
 
 
-def find_differences(found, expected, *, tolerance=2e-3):
+def find_differences(found, expected, *, tolerance=2e-3, case=""):
     """Return the fields that differ. On a machine that rounds differently, only some are compared, approximately."""
     if found["fingerprint"] != expected["fingerprint"]:
         # Rounding can change the size of an encoded message, as in FedAT, and with it the order of events.
+        costs = () if case.startswith("fedat") else ("time_s", "bytes")
         counts = COUNTS if found["bytes"] == expected["bytes"] else ()
         expected = {
             "projections": pytest.approx(expected["projections"], abs=tolerance),
             "accuracy": pytest.approx(expected["accuracy"], abs=0.05),
             "epsilon": pytest.approx(expected["epsilon"], abs=1e-3),
+            **{name: pytest.approx(expected[name], rel=1e-9) for name in costs},
             **{name: found.get(name, "a value") for name in expected if name.startswith("metric ")},
             **{name: value for name, value in expected.items() if name.removeprefix("metric ") in counts},
         }

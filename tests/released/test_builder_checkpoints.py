@@ -18,7 +18,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWa
 
 def assert_recorded(history, name):
     assert history.resumed_round == RESUMED[name]["resumed_round"]
-    differences = find_differences({"resumed_round": history.resumed_round, **summarize(history)}, RESUMED[name])
+    differences = find_differences(
+        {"resumed_round": history.resumed_round, **summarize(history)}, RESUMED[name], case=name
+    )
     assert not differences, "\n".join(f"{field}: {text}" for field, text in differences.items())
 
 

@@ -129,7 +129,7 @@ class Matchmaker(Tolerant):
         The total becomes infinite once a member has asked to join the step's group, so that all others join too.
         """
         began_s = anyio.current_time()
-        total = await self._call_leader(step, None, Matchmaker._tally_timed, step, amount, self._round_trip_s)
+        total = await self._call_leader(step, None, Matchmaker._time_progress, step, amount, self._round_trip_s)
         self._round_trip_s = anyio.current_time() - began_s
         return total
 
@@ -251,7 +251,7 @@ class Matchmaker(Tolerant):
                 ticket.decided.set()
 
     @rc.service(concurrent=True, allow="members")
-    async def _tally_timed(self, step: int, amount: float, round_trip_s: float) -> float:
+    async def _time_progress(self, step: int, amount: float, round_trip_s: float) -> float:
         if rc.caller() != self.id:
             self._desk.round_trips_s[rc.caller()] = round_trip_s
         return await self.tally_progress(step, amount)
