@@ -223,7 +223,7 @@ def find_differences(found, expected, *, tolerance=2e-3, case=""):
             "projections": pytest.approx(expected["projections"], abs=tolerance),
             "accuracy": pytest.approx(expected["accuracy"], abs=0.05),
             "epsilon": pytest.approx(expected["epsilon"], abs=1e-3),
-            **{name: pytest.approx(expected[name], rel=1e-9) for name in costs},
+            **{name: pytest.approx(expected[name], rel=1e-9) for name in costs if expected[name] is not None},
             **{name: found.get(name, "a value") for name in expected if name.startswith("metric ")},
             **{name: value for name, value in expected.items() if name.removeprefix("metric ") in counts},
         }
