@@ -105,3 +105,12 @@ def over_grpc(file: Path) -> str:
             return (await sim.finished()).digest
 
     return rc.simulate(main, seed=7, threads="inline")
+
+
+def test_the_main_value_of_uneven_peers_is_that_of_their_final_models(rolecall: Rolecall, tmp_path: Path) -> None:
+    options = (
+        "--rounds 200 --nodes 4 --engine sim --set test_every=5 --set early_stopping=1 --set devices=[1,1,0.5,0.1]"
+    )
+    assert rolecall("demo", "gossip", *options.split(), "--runs-dir", str(tmp_path)).code == 0
+    [summary] = (json.loads(path.read_text()) for path in tmp_path.glob("2*/summary.json"))
+    assert summary["main_metric"] == "accuracy" and summary["main_value"] == summary["accuracy"]

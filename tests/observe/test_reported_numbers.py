@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import math
 from collections import Counter
@@ -15,6 +16,8 @@ from rolecall.architectures import easgd, fedavg, gossip
 from rolecall.comparing import Comparison
 from rolecall.dashboard.curves import CurveIndex
 from rolecall.learn import LogisticRegression
+from rolecall.observe.events import Absence, Summary
+from rolecall.observe.progress import PlainProgress
 
 
 def read_summary(directory):
@@ -91,3 +94,38 @@ def test_a_saved_comparison_keeps_an_infinite_option_as_text(tmp_path):
     [run] = rc.compare([fedavg], LogisticRegression, "digits", clients=2, rounds=1, seeds=1).runs
     Comparison([structs.replace(run, options={"limit": math.inf, "lr": 0.1})]).save(tmp_path / "a.json")
     assert Comparison.load(tmp_path / "a.json").runs[0].options == {"limit": "inf", "lr": 0.1}
+
+
+def test_a_repeated_round_is_placed_at_what_it_has_cost():
+    app = fedavg.app(LogisticRegression, "digits", clients=3, rounds=6, devices="edge")
+    app = rc.with_policy(app, "rerun", snapshot_every=100)
+
+    async def main():
+        async with rc.simulation(app, heartbeat_timeout_s=1) as sim:
+            await sim.until(lambda: any(m.values.get("round") == 3 and "accuracy" in m.values for m in sim.metrics))
+            crash = sim.time_s, sim.world.sent_bytes
+            sim.at(sim.time_s).crash("server", for_s=2)
+            return *crash, await sim.finished()
+
+    crashed_s, sent_before, history = rc.simulate(main, seed=1)
+    assert [round for round, _ in history.curve("accuracy")] == [1, 2, 3, 4, 5, 6]
+    assert history.curve("accuracy", over="time_s")[0][0] > crashed_s + 2
+    sent = [x for x, _ in history.curve("accuracy", over="bytes")]
+    assert sent[0] > sent_before and sent[1] - sent[0] == pytest.approx(sent[5] - sent[4], rel=0.01)
+
+
+def test_the_terminal_counts_the_peers_of_the_last_test(uneven):
+    out = io.StringIO()
+    progress = PlainProgress(out)
+    for metric in uneven.metrics:
+        progress.record(metric)
+    progress.finished(Summary(status="ok", architecture="gossip", rounds=1, accuracy=0.5, wall_s=1, digest="a"))
+    rounds = [row["round"] for row in uneven.records() if "accuracy" in row]
+    count = rounds.count(max(rounds))
+    assert f"mean of {'4 roles' if count == 4 else f'the {count} of 4 roles that got furthest'};" in out.getvalue()
+
+
+def test_the_warning_of_a_lost_client_has_its_earlier_absences():
+    assert (
+        Absence(6, 6, "NodeLost: x").told("a/b", 10) == "a/b lost in round 6, and excluded from 5 before: NodeLost: x"
+    )

@@ -434,7 +434,7 @@ def _evaluated(summary: Summary, history: History) -> Summary:
     from rolecall.comparing.measuring import outcome
 
     found = outcome(history)
-    accuracy = summary.accuracy if found.accuracy is None else found.accuracy
-    return structs.replace(
-        summary, accuracy=accuracy, consensus=found.consensus, local_only=found.local_only, solo=found.local_only
-    )
+    if found.accuracy is not None:
+        main_value = found.accuracy if summary.main_metric == "accuracy" else summary.main_value
+        summary = structs.replace(summary, accuracy=found.accuracy, main_value=main_value)
+    return structs.replace(summary, consensus=found.consensus, local_only=found.local_only, solo=found.local_only)

@@ -39,7 +39,7 @@ from rolecall.engines.conductor.admission import admit_saved
 from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failed_save, leaving, left_by
 from rolecall.engines.handle import IN_CONDUCTOR_POD
 from rolecall.engines.history import History as History
-from rolecall.engines.history import MissingMetricWatch
+from rolecall.engines.history import MissingMetricWatch, sort_by_time
 from rolecall.engines.history import history_of as history_of
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.engines.recovery.checkpoints import (
@@ -349,11 +349,11 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
             unsaved.append(record)
 
     def history(result: RunResult) -> History:
-        metrics.sort(key=lambda metric: metric.time_s)  # nodes in other processes report late
+        ordered, sent_bytes = sort_by_time(metrics, state.sent_bytes)
         kept = state.checkpoints
         earlier = [] if kept is None else kept.earlier_metrics
-        logged = [*earlier, *continue_time(metrics, earlier)]
-        made = history_of(state.app, result, logged, time.perf_counter() - began, state.sent_bytes)
+        logged = [*earlier, *continue_time(ordered, earlier)]
+        made = history_of(state.app, result, logged, time.perf_counter() - began, sent_bytes)
         if kept is not None and kept.resumed is not None:
             made.resumed_round = kept.resumed.round
         return made

@@ -100,9 +100,12 @@ class _Track:
 
     def last(self) -> float:
         """Return the mean of the roles' last values; if these have rounds or steps, of the roles that got furthest."""
-        newest = max((x for x, _, _ in self.roles.values() if x is not None and self._ends_counted), default=None)
-        found = [(value, weight) for x, value, weight in self.roles.values() if x == newest]
+        found = self.list_furthest()
         return sum(value * weight for value, weight in found) / sum(weight for _, weight in found)
+
+    def list_furthest(self) -> list[tuple[float, float]]:
+        newest = max((x for x, _, _ in self.roles.values() if x is not None and self._ends_counted), default=None)
+        return [(value, weight) for x, value, weight in self.roles.values() if x == newest]
 
 
 class Series:
@@ -188,6 +191,11 @@ class Series:
         """Return how many roles have logged the primary metric."""
         key = self._primary_key()
         return len(self._tracks[key].roles) if key else 0
+
+    def count_furthest(self) -> int:
+        """Return how many of the `reporters` are in the mean that `last` returns."""
+        key = self._primary_key()
+        return len(self._tracks[key].list_furthest()) if key else 0
 
     def points(self, name: str | None = None) -> list[tuple[float, float]]:
         """Return `(x, y)` pairs in order of x, for the primary metric or another of `names()`."""

@@ -148,7 +148,9 @@ class PlainProgress:
             if self.plan is not None and self.plan.has_personal_models:
                 self.log("model.safetensors has the shared parameters; the clients' own models are not in it")
             elif self.series.main_metric is not None and (count := self.series.reporters()) > 1:
-                self.log(f"the scores are the mean of {count} roles; model.safetensors has one role's parameters")
+                tested = self.series.count_furthest() if summary.consensus is None else count  # else tested again
+                roles = f"{count} roles" if tested == count else f"the {tested} of {count} roles that got furthest"
+                self.log(f"the scores are the mean of {roles}; model.safetensors has one role's parameters")
         if self._simulated:
             self.log(self._simulated)
         if summary.run_dir is not None:

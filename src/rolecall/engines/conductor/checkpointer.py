@@ -606,4 +606,5 @@ class Checkpointer:
             self._noted_holder = taken.holder
 
     def _add_metrics(self, checkpoint: Checkpoint, metrics: list[Metric]) -> Checkpoint:
+        metrics = sorted(metrics, key=lambda metric: metric.time_s)  # a resumed run continues from the last time
         return msgspec.structs.replace(checkpoint, packed_metrics=self._packer.pack(metrics))

@@ -180,6 +180,8 @@ class WorldEngine(LocalEngine):
         limits = LinkLimits().with_heartbeat_timeout(self._app.heartbeat_timeout_s)
         world = World(loop, network, transport=self._transport, log=self.log, limits=limits)
         self._run.observers.append(self._note_sent_bytes)
+        self._metric_indices: dict[int, int] = {}  # by `id`, where rounds may be repeated
+        self._run.repeats.on_repeat = self._revise_sent_bytes
         world.observers = self._run.node_observers
         world.on_crashed, world.on_restarted = self._crashed, self._restarted
         world.failure = self._run.end
@@ -191,7 +193,12 @@ class WorldEngine(LocalEngine):
 
     def _note_sent_bytes(self, record: Record) -> None:
         if isinstance(record, Metric):
+            if self._run.policies.any_restarts:
+                self._metric_indices[id(record)] = len(self._run.sent_bytes)
             self._run.sent_bytes.append(self.world.sent_bytes)
+
+    def _revise_sent_bytes(self, first: Metric) -> None:
+        self._run.sent_bytes[self._metric_indices[id(first)]] = self.world.sent_bytes
 
     def _leave_dormant(self) -> Container[str]:
         """Leave many clients dormant as `local` does, unless each needs a gRPC server; a fault opens its node."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable
+
+from msgspec.structs import force_setattr
 
 from rolecall.core.ids import RoleId
 from rolecall.core.privacy_account import EPSILON_METRICS
@@ -17,6 +19,7 @@ class RepeatedMetrics:
     """
 
     def __init__(self) -> None:
+        self.on_repeat: Callable[[Metric], None] = lambda first: None
         self._recent: defaultdict[RoleId, list[Metric]] = defaultdict(list)
         self._expected: dict[tuple[RoleId, Hashable], list[Metric]] = {}
 
@@ -26,7 +29,7 @@ class RepeatedMetrics:
         return list(self._recent)
 
     def filter(self, metric: Metric) -> Metric | None:
-        """Return what is new in a metric. If it repeats one, that takes its numbers: they are of the round that counts.
+        """Return what is new in a metric. If it repeats one, that takes its numbers and its time.
 
         A repeated round spends privacy again, so its epsilon is new. It is returned without the round.
         """
@@ -38,6 +41,8 @@ class RepeatedMetrics:
         if first is metric:
             return metric
         first.values.update(metric.values)
+        force_setattr(first, "time_s", metric.time_s)
+        self.on_repeat(first)
         return extract_epsilons(metric)
 
     def commit(self, roles: Iterable[RoleId]) -> None:
