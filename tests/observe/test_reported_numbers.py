@@ -5,18 +5,23 @@ from __future__ import annotations
 import io
 import json
 import math
+import threading
 from collections import Counter
 from statistics import fmean
 
+import anyio
 import pytest
 from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import easgd, fedavg, gossip
 from rolecall.comparing import Comparison
+from rolecall.core.ids import RoleId
+from rolecall.core.records import Metric
 from rolecall.dashboard.curves import CurveIndex
 from rolecall.learn import LogisticRegression
-from rolecall.observe.events import Absence, Summary
+from rolecall.observe.curve import Series
+from rolecall.observe.events import Summary
 from rolecall.observe.progress import PlainProgress
 
 
@@ -125,7 +130,41 @@ def test_the_terminal_counts_the_peers_of_the_last_test(uneven):
     assert f"mean of {'4 roles' if count == 4 else f'the {count} of 4 roles that got furthest'};" in out.getvalue()
 
 
-def test_the_warning_of_a_lost_client_has_its_earlier_absences():
-    assert (
-        Absence(6, 6, "NodeLost: x").told("a/b", 10) == "a/b lost in round 6, and excluded from 5 before: NodeLost: x"
-    )
+def test_a_stop_among_repeated_rounds_drops_the_abandoned_ones(tmp_path):
+    seen, stop = [], threading.Event()
+
+    class Flaky(fedavg.Coordinator):
+        async def round(self, round, params):
+            seen.append(round)
+            if seen == [1, 2, 3, 4, 5]:
+                raise RuntimeError("once")
+            if seen[5:] == [1, 2]:
+                stop.set()
+                await anyio.sleep(0.3)  # the event is polled
+            return await super().round(round, params)
+
+    app = fedavg.app(LogisticRegression, "digits", clients=3, rounds=6, coordinator=Flaky)
+    app = rc.with_policy(app, "rerun", snapshot_every=100, backoff_s=0.01)
+    options = {"seed": 1, "checkpoints": tmp_path / "kept", "checkpoint_every": 100}
+    stopped = rc.run_sync(app, stop=stop, run_dir=tmp_path / "run", **options)
+    score = LogisticRegression().evaluate(stopped.final, rc.learn.test_set("digits"))
+    assert stopped.curve("accuracy")[-1] == (seen[-1], score.accuracy) and seen[-1] < 4
+    assert read_summary(stopped.run_dir)["accuracy"] == score.accuracy
+    whole = rc.run_sync(fedavg.app(LogisticRegression, "digits", clients=3, rounds=6), seed=1)
+    resumed = rc.run_sync(app, resume="last", **options)
+    assert resumed.curve("accuracy", over="samples") == whole.curve("accuracy", over="samples")
+
+
+def test_the_summary_keeps_to_a_server_that_logs_the_main_metric():
+    server = Metric(1.0, RoleId("server/judge"), {"round": 1, "auc": 0.7, "loss": 0.9})
+    clients = [Metric(1.0, RoleId(f"c{n}/learner"), {"round": 1, "accuracy": 0.99, "loss": 0.01}) for n in (1, 2)]
+    series = Series([server, *clients], "auc")
+    assert (series.tested("accuracy"), series.tested("loss")) == (None, 0.9)
+
+
+def test_the_dashboard_counts_peers_and_not_their_records():
+    index = CurveIndex()
+    for time_s, peer, round in [(1, "a", 1), (2, "a", 2), (3, "b", 1)]:
+        for _ in range(2):
+            index.add(Metric(time_s, RoleId(f"{peer}/peer"), {"round": round, "loss": 1 / round}))
+    assert index.curve("loss", "time", lambda _: None, (0, 1)).y == [1.0]

@@ -43,7 +43,7 @@ class _Point:
     time_s: float = 0.0
     total: float = 0.0
     count: float = 0
-    records: int = 0
+    roles: int = 0
     low: float = math.inf
     high: float = -math.inf
     is_finite: bool = True
@@ -59,6 +59,7 @@ class _Track:
     clock: str
     roles: set[str] = field(default_factory=set)
     points: dict[float, _Point] = field(default_factory=dict)
+    last_x: dict[str, float] = field(default_factory=dict)
     not_finite: int = 0
     is_secondary: bool = False
 
@@ -68,7 +69,8 @@ class _Track:
         if point is None:
             point = self.points[x] = _Point()
         point.time_s = max(point.time_s, metric.time_s)
-        point.records += 1
+        point.roles += self.last_x.get(metric.role) != x
+        self.last_x[metric.role] = x
         point.samples = _read_counted_samples(metric)
         if not abs(value) < _LARGEST:
             self.not_finite += 1
@@ -80,10 +82,10 @@ class _Track:
         point.high = max(point.high, value)
 
     def list_settled(self) -> list[float]:
-        """Return the rounds, except those that only some roles ended, and before all had ended an earlier one."""
+        """Return the rounds to draw over time; those that only fast roles have reached would be out of order."""
         settled, complete_s = [], 0.0
         for x, point in sorted(self.points.items()):
-            if point.records >= len(self.roles):
+            if point.roles >= len(self.roles):
                 complete_s = max(complete_s, point.time_s)
             elif point.time_s < complete_s:
                 continue

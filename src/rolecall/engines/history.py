@@ -256,13 +256,6 @@ def _average_newest(name: str, placed: Sequence[tuple[object, float, Metric]]) -
             active -= Counter(roles[round])
 
 
-def sort_by_time(metrics: Sequence[Metric], sent_bytes: Sequence[int]) -> tuple[list[Metric], list[int]]:
-    """Return metrics and their byte counts in order: other processes report late, and rounds may be repeated."""
-    order = sorted(range(len(metrics)), key=lambda index: metrics[index].time_s)
-    counts = [sent_bytes[index] for index in order] if len(sent_bytes) == len(metrics) else []
-    return [metrics[index] for index in order], counts
-
-
 def history_of(
     app: App, result: RunResult, metrics: list[Metric], wall_s: float, sent_bytes: Sequence[int] = ()
 ) -> History:

@@ -39,7 +39,7 @@ from rolecall.engines.conductor.admission import admit_saved
 from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failed_save, leaving, left_by
 from rolecall.engines.handle import IN_CONDUCTOR_POD
 from rolecall.engines.history import History as History
-from rolecall.engines.history import MissingMetricWatch, sort_by_time
+from rolecall.engines.history import MissingMetricWatch
 from rolecall.engines.history import history_of as history_of
 from rolecall.engines.recovery.checkpoint_file import read_checkpoint
 from rolecall.engines.recovery.checkpoints import (
@@ -215,7 +215,7 @@ async def run(
 
         def exit_later(error: SystemExit) -> None:
             exits.append(error)
-            state.stop.set()
+            (state.stop_request or state.stop).set()
 
         state = RunState(
             deployed,
@@ -349,7 +349,7 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
             unsaved.append(record)
 
     def history(result: RunResult) -> History:
-        ordered, sent_bytes = sort_by_time(metrics, state.sent_bytes)
+        ordered, sent_bytes = state.repeats.settle(metrics, state.sent_bytes)
         kept = state.checkpoints
         earlier = [] if kept is None else kept.earlier_metrics
         logged = [*earlier, *continue_time(ordered, earlier)]

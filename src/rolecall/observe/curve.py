@@ -221,7 +221,9 @@ class Series:
         """Return the latest accuracy or loss on the test data, or else on the held-out data of clients."""
         if measure in self._secondary:
             return self._secondary[measure].last()
-        if (key := self._choose_key(None)) is None:  # other roles may log the metric that the user has named
+        keys = filter(None, (self._primary_key(), self._choose_key(None)))  # clients may log the named metric
+        key = min(keys, key=lambda key: rank_group(key[0], self._tracks[key].roles, self.holder), default=None)
+        if key is None:
             return None
         tracks = (self._tracks.get((key[0], name)) for name in (measure, f"client_{measure}"))
         return next((track.last() for track in tracks if track is not None and track.has_number), None)

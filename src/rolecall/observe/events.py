@@ -269,8 +269,7 @@ class Absence(msgspec.Struct, frozen=True):
         """Return the sentence for the end of a run of so many rounds."""
         why = self.why.partition("\n")[0]
         if why.startswith(_LOST):
-            earlier = f", and excluded from {self.rounds - 1} before" if self.rounds > 1 else ""
-            return f"{role} lost in round {self.last}{earlier}: {why}"
+            return f"{role} lost in round {self.last}: {why}"
         of = f" of {rounds}" if rounds is not None and rounds >= self.rounds else ""
         return f"{role} excluded from {self.rounds}{of} {'round' if self.rounds == 1 and not of else 'rounds'}: {why}"
 

@@ -22,11 +22,10 @@ from rolecall.core.randomness import catch_up
 from rolecall.core.records import DeadLetter, Metric, Observer, Record
 from rolecall.core.role import Role
 from rolecall.engines.conductor.run_state import RunResult, RunState, describe_failed_save, leaving, left_by
-from rolecall.engines.history import History, history_of, sort_by_time
 from rolecall.engines.launchers.sim import ConductedWorld, WorldEngine
 from rolecall.engines.placement import NodeLoad, Offloading, OffloadPolicy
 from rolecall.engines.placement.planner import add_placement
-from rolecall.engines.run import prepare
+from rolecall.engines.run import History, history_of, prepare
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.runtime.messaging.endpoints import RoleProxy
 from rolecall.runtime.messaging.tracing import TraceBuffer
@@ -226,7 +225,7 @@ class Simulation:
         return failure
 
     def _make_history(self, result: RunResult) -> History:
-        metrics, sent_bytes = sort_by_time(self.metrics, self._run.sent_bytes)
+        metrics, sent_bytes = self._run.repeats.settle(self.metrics, self._run.sent_bytes)
         return history_of(self._deployed.app, result, metrics, 0.0, sent_bytes)
 
     def _violated(self, error: Exception) -> None:

@@ -507,7 +507,8 @@ class Checkpointer:
         free = self._asynchronous | may_lag
         self._saved_rounds |= {role: counters[role] for role in free & counters.keys()}  # a lost one keeps its state
         saved = dict.fromkeys(may_lag.difference(roles), 0) | self._saved_rounds
-        metrics = [m for m in self._metrics if m.role not in saved or not is_after(m, saved[m.role])]
+        logged = self._run.repeats.settle(self._metrics)[0] if self._run.policies.any_restarts else self._metrics
+        metrics = [m for m in logged if m.role not in saved or not is_after(m, saved[m.role])]
         if self._is_asynchronous:
             self._round = max((counters[role] for role in self._asynchronous & counters.keys()), default=self._round)
         holder = self._find_holder(states, kept)
@@ -606,5 +607,4 @@ class Checkpointer:
             self._noted_holder = taken.holder
 
     def _add_metrics(self, checkpoint: Checkpoint, metrics: list[Metric]) -> Checkpoint:
-        metrics = sorted(metrics, key=lambda metric: metric.time_s)  # a resumed run continues from the last time
         return msgspec.structs.replace(checkpoint, packed_metrics=self._packer.pack(metrics))

@@ -541,7 +541,7 @@ class _Aside:
         )
         run.trackers = [self._observer(tracker) for tracker in outer.trackers]
         run.cache = outer.cache
-        run.sent_bytes = outer.sent_bytes
+        run.sent_bytes, run.repeats = outer.sent_bytes, outer.repeats
         try:
             return await WorldEngine(run, self._on_control).run()
         finally:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 
 from msgspec.structs import force_setattr
 
 from rolecall.core.ids import RoleId
 from rolecall.core.privacy_account import EPSILON_METRICS
 from rolecall.core.records import Metric
+from rolecall.engines.recovery.checkpoint_file import is_after
 
 
 class RepeatedMetrics:
@@ -22,6 +23,7 @@ class RepeatedMetrics:
         self.on_repeat: Callable[[Metric], None] = lambda first: None
         self._recent: defaultdict[RoleId, list[Metric]] = defaultdict(list)
         self._expected: dict[tuple[RoleId, Hashable], list[Metric]] = {}
+        self._last_rounds: dict[RoleId, int] = {}
 
     @property
     def roles(self) -> list[RoleId]:
@@ -33,8 +35,9 @@ class RepeatedMetrics:
 
         A repeated round spends privacy again, so its epsilon is new. It is returned without the round.
         """
-        if not isinstance(metric.values.get("round"), int):
+        if not isinstance(round := metric.values.get("round"), int):
             return metric
+        self._last_rounds[metric.role] = round
         waiting = self._expected.get(repeat_key(metric)) if self._expected else None
         first = waiting.pop() if waiting else metric
         self._recent[metric.role].append(first)
@@ -44,6 +47,23 @@ class RepeatedMetrics:
         force_setattr(first, "time_s", metric.time_s)
         self.on_repeat(first)
         return extract_epsilons(metric)
+
+    def settle(self, metrics: Sequence[Metric], sent_bytes: Sequence[int] = ()) -> tuple[list[Metric], list[int]]:
+        """Return the metrics that count and their byte counts, by time: other processes report late.
+
+        A role that is still repeating rounds has abandoned its later ones. Absences and spent privacy stay.
+        """
+        abandoned = {
+            id(metric)
+            for waiting in self._expected.values()
+            for metric in waiting
+            if is_after(metric, self._last_rounds[metric.role])
+            and metric.values.keys().isdisjoint(("left_out", *EPSILON_METRICS))
+        }
+        order = [index for index, metric in enumerate(metrics) if id(metric) not in abandoned]
+        order.sort(key=lambda index: metrics[index].time_s)
+        counts = [sent_bytes[index] for index in order] if len(sent_bytes) == len(metrics) else []
+        return [metrics[index] for index in order], counts
 
     def commit(self, roles: Iterable[RoleId]) -> None:
         """Note that these roles will not repeat what they have logged so far."""

@@ -127,7 +127,7 @@ class Gathering(Generic[T]):
     async def as_completed(
         self, on_end: Callable[[Gathering[T]], None] | None = None
     ) -> AsyncGenerator[tuple[RoleId, T]]:
-        """Yield the answers in the order of arrival; call `on_end` unless that fails or is left early."""
+        """Yield the answers in the order of arrival, and call `on_end` once all have been read."""
         async with aclosing(self._outcomes()) as outcomes:
             async for role in outcomes:
                 if role in self.answers:
