@@ -6,7 +6,6 @@ import asyncio
 import inspect
 import json
 import multiprocessing
-import sys
 import threading
 
 import anyio
@@ -55,14 +54,14 @@ def test_observer_stops_the_run_with_any_event(kind, engine):
 
 
 @pytest.mark.parametrize("engine", ["local", "sim", pytest.param("processes", marks=pytest.mark.integration)])
-def test_observer_that_exits_stops_the_run_and_keeps_its_results(engine, tmp_path):
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, pytest.fail.Exception])
+def test_observer_that_exits_stops_the_run_and_keeps_its_results(kind, engine, tmp_path):
     def observe(record):
         if isinstance(record, Metric):
-            sys.exit(3)
+            raise kind("diverged")
 
-    with pytest.raises(SystemExit) as exited:
+    with pytest.raises(kind, match="diverged"):
         rc.run_sync(counting(10**9), engine=engine, observers=observe, run_dir=tmp_path / "run")
-    assert exited.value.code == 3
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["status"] == "stopped"
 
 

@@ -95,10 +95,10 @@ def test_the_directory_of_a_comparison_names_the_clients_that_were_late(tmp_path
     assert list(read_summary(tmp_path / "fedavg-seed0")["left_out"]) == ["client3/trainer"]
 
 
-def test_a_saved_comparison_keeps_an_infinite_option_as_text(tmp_path):
+def test_a_saved_comparison_keeps_an_infinite_option(tmp_path):
     [run] = rc.compare([fedavg], LogisticRegression, "digits", clients=2, rounds=1, seeds=1).runs
     Comparison([structs.replace(run, options={"limit": math.inf, "lr": 0.1})]).save(tmp_path / "a.json")
-    assert Comparison.load(tmp_path / "a.json").runs[0].options == {"limit": "inf", "lr": 0.1}
+    assert Comparison.load(tmp_path / "a.json").runs[0].options == {"limit": math.inf, "lr": 0.1}
 
 
 def test_a_repeated_round_is_placed_at_what_it_has_cost():

@@ -7,9 +7,9 @@ import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, dedloc, fedavg, fedbuff, gossip, selsync, ssp
-from rolecall.architectures.base import LossSelector, ParameterShard
-from rolecall.learn import FedAvgM, Objective
+from rolecall.architectures import adpsgd, dedloc, fedasync, fedat, fedavg, fedbuff, fedsgd, gossip, selsync, ssp
+from rolecall.architectures.base import GradientAggregator, LossSelector, ParameterShard
+from rolecall.learn import FedAvgM, Median, Objective
 from tests.architectures.small import MODEL, SEED, shares
 
 DATA = shares(4)
@@ -41,16 +41,33 @@ def test_an_aggregator_may_have_its_own_begin_round_and_end_round():
     ("module", "base", "name", "value"),
     [
         (fedbuff, fedbuff.FedBuffServer, "server_optimizer", FedAvgM(0.5, 0.5)),
+        (fedasync, fedasync.FedAsyncServer, "server_optimizer", FedAvgM(0.5, 0.5)),
+        (fedat, fedat.FedATServer, "server_optimizer", "momentum"),
+        (fedat, fedat.FedATServer, "update_rule", "median"),
+        (fedbuff, fedbuff.FedBuffServer, "update_rule", Median()),
+        (ssp, ssp.StaleSynchronousServer, "update_rule", Median()),
         (ssp, ssp.StaleSynchronousServer, "round_progress", {}),
+        (fedsgd, GradientAggregator, "update_rule", Median()),
+        (fedavg, fedavg.Trainer, "extra_objective", "distill"),
     ],
 )
-def test_a_server_may_assign_its_own_attribute(module, base, name, value):
+def test_a_role_may_assign_its_own_attribute(module, base, name, value):
     class Own(base):
         async def setup(self):
             await super().setup()
             setattr(self, name, value)
 
-    assert run(rc.replace(build(module), "server/coordinator", Own)) == run(build(module))
+    place = {fedavg: "client*/trainer", fedsgd: "server/aggregator"}.get(module, "server/coordinator")
+    app = build(module, **({"tiers": 1} if module is fedat else {}))
+    assert run(rc.replace(app, place, Own)) == run(app)
+
+
+def test_a_default_that_a_subclass_declares_for_the_rule_applies():
+    class Own(fedbuff.FedBuffServer):
+        update_rule: Median = rc.element(default=Median)
+
+    app = build(fedbuff, buffer_size=3)
+    assert run(rc.replace(app, "server/coordinator", Own)) == run(build(fedbuff, buffer_size=3, rule=Median()))
 
 
 class Weighing(ssp.StaleSynchronousServer):

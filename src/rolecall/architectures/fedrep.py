@@ -62,7 +62,7 @@ class FedRepTrainer(PersonalTrainer):
         if await may_keep_memory(self, found, self.round):
             layers, self.own.own_memory = _split_layers(found.memory)
             self.training.memory = layers | of_body
-        self.extra_objective = Freeze(personal(params, found.memory).keys() - params.keys())
+        self._phase_objective = Freeze(personal(params, found.memory).keys() - params.keys())
         del found  # a copy of the body, which every client would hold while it waits for a thread
         return await super().fitted(params, step, seed)
 

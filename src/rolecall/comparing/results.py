@@ -272,7 +272,7 @@ class Comparison:
         file = path / "comparison.json" if path.is_dir() else path
         hint = "Give a JSON file written by Comparison.save, or the output directory of rolecall compare"
         stored = read_json(file, _Stored, "a saved comparison", hint)
-        return cls(stored.runs, stored.target)
+        return cls([structs.replace(run, options=_read_infinities(run.options)) for run in stored.runs], stored.target)
 
     def __repr__(self) -> str:
         return format_table(self.summary(), self.metrics) if self.runs else "no runs"
@@ -297,8 +297,12 @@ class _Stored(msgspec.Struct):
 
 
 def _spell_infinities(options: dict[str, Any]) -> dict[str, Any]:
-    """Return options with text for the numbers that JSON lacks, which would else become None."""
-    return {key: str(x) if isinstance(x, float) and not math.isfinite(x) else x for key, x in options.items()}
+    """Return options with text for infinities, which JSON would turn into None."""
+    return {key: str(x) if isinstance(x, float) and math.isinf(x) else x for key, x in options.items()}
+
+
+def _read_infinities(options: dict[str, Any]) -> dict[str, Any]:
+    return {key: float(x) if x in ("inf", "-inf") else x for key, x in options.items()}
 
 
 def _escape_formula(cell: object) -> object:

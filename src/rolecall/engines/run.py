@@ -122,7 +122,7 @@ async def run(
             Give them again when you resume.
         observers: called with every record (metrics, changes of status, dead letters, log lines) as it arrives. An
             observer's error is logged and does not affect the others; after ten errors it is no longer called. If it
-            calls `sys.exit`, the run stops as with `stop`, and the program exits once the results are saved.
+            raises `SystemExit` or `KeyboardInterrupt`, the run stops, saves its results, and raises that again.
         verify_messages: encode and decode every message, as between nodes, and check that nothing changes after it was
             sent.
         heartbeat_timeout_s: a node is lost after this many seconds of silence; replaces the application's,
@@ -203,7 +203,7 @@ async def run(
     if engine not in ("local", "sim") and (line := script_line()) is not None:
         await anyio.to_thread.run_sync(_require_importable, deployed.app, engine, line)
 
-    exits: list[SystemExit] = []
+    exits: list[BaseException] = []
 
     async def execute(checkpoints: str | Path | None, default_trace: Path | None, *recorders: Observer) -> History:
         nonlocal deployed
@@ -213,7 +213,7 @@ async def run(
             await anyio.to_thread.run_sync(kept.open_ledger, deployed, is_resuming or is_requeued)
             deployed = await anyio.to_thread.run_sync(restore_layers, deployed, kept)
 
-        def exit_later(error: SystemExit) -> None:
+        def exit_later(error: BaseException) -> None:
             exits.append(error)
             (state.stop_request or state.stop).set()
 
@@ -289,9 +289,9 @@ async def run(
     return _exit_or_return(exits, await record_script(execute, deployed, Path(run_dir), recorded, checkpoints, resume))
 
 
-def _exit_or_return(exits: list[SystemExit], history: History) -> History:
+def _exit_or_return(exits: list[BaseException], history: History) -> History:
     if exits:
-        raise ProgramExit(exits[0].code) from exits[0]
+        raise ProgramExit(first.code) if isinstance(first := exits[0], SystemExit) else first
     return history
 
 
@@ -415,7 +415,7 @@ def require_engine(name: str) -> None:
 class _Guarded:
     """An observer whose errors and edits reach neither the run nor what the other observers are told."""
 
-    def __init__(self, observer: Observer, on_exit: Callable[[SystemExit], None]) -> None:
+    def __init__(self, observer: Observer, on_exit: Callable[[BaseException], None]) -> None:
         self._observer, self._on_exit, self._errors = observer, on_exit, 0
 
     def __call__(self, record: Record) -> None:
@@ -425,13 +425,13 @@ class _Guarded:
             record = Metric(record.time_s, record.role, dict(record.values))
         try:
             self._observer(record)
-        except SystemExit as error:
-            self._errors = _OBSERVER_ERRORS
-            self._on_exit(error)
         except Exception:
             self._errors += 1
             last = "; it is no longer called" if self._errors == _OBSERVER_ERRORS else ""
             logger.exception("the observer %r failed at %r%s", self._observer, record, last)
+        except BaseException as error:  # it would else end the role or the link whose record this is
+            self._errors = _OBSERVER_ERRORS
+            self._on_exit(error)
 
 
 def run_sync(app: App | Deployment | str | Path, *, stop: StopEvent | None = None, **options: Any) -> History:

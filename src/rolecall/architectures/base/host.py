@@ -45,6 +45,12 @@ def offer(group: rc.Group[Any], inbox: Callable[[Any], InboxEnd[T]], message: T)
     return group._offer(inbox, message)  # pyright: ignore[reportPrivateUsage]
 
 
+def get_given_element(role: rc.Role, name: str) -> Any:
+    """Return an element only if it is given or has a default; a released subclass may use its name otherwise."""
+    has_default = getattr(getattr(type(role), name, None), "default", None) is not None
+    return getattr(role, name) if has_default or name in _get_host(role).hosting.elements else None
+
+
 def warn_once(role: rc.Role, key: object, text: str, *args: object) -> None:
     """Log a warning, unless the role has logged one with this `text` and `key`."""
     if (text, key) not in (seen := vars(role).setdefault("_warned_once", set())):

@@ -13,7 +13,7 @@ from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
-from rolecall.architectures.base.host import merging, resume_optimizer
+from rolecall.architectures.base.host import get_given_element, merging, resume_optimizer
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, choose_rule, has_own_hook
 from rolecall.architectures.base.training.trainers import Learner
@@ -328,7 +328,7 @@ class GradientStepper(_Combiner):
         Without an `update_rule`, the gradients are weighted by their samples, or all `equal`.
         """
         gradients = await load_adapter("services:screen")(self, gradients, params)
-        rule = self.update_rule
+        rule = get_given_element(self, "update_rule")
         rule = None if rule is None else choose_rule(self, rule, len(gradients), _count_expected(self))
         mean = await self.compute(self._combine, list(gradients.values()), rule, equal, cost=0)
         mean = await transform_result(self, "on_result", mean, params, round)

@@ -174,7 +174,7 @@ class Trainer(Learner, LocalTester):
     activate_on_call: ClassVar[bool] = True
     mu = 0.0
     control: Tensors | None = None
-    extra_objective: learn.Objective | None = None
+    _phase_objective: learn.Objective | None = None
     """An objective of the algorithm that applies after the user's."""
     round = 1
     """The current round."""
@@ -266,7 +266,7 @@ class Trainer(Learner, LocalTester):
             keep_optimizer=self.keep_optimizer,
             memory=memory,
             control=self.control,
-            also=self.extra_objective,
+            also=self._phase_objective,
         )
         self.steps_made, self._layer_steps = found.steps, found.layer_steps
         self._samples_read = (self._samples_read or 0) + found.samples_read
