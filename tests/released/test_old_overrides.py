@@ -62,12 +62,39 @@ def test_a_role_may_assign_its_own_attribute(module, base, name, value):
     assert run(rc.replace(app, place, Own)) == run(app)
 
 
-def test_a_default_that_a_subclass_declares_for_the_rule_applies():
-    class Own(fedbuff.FedBuffServer):
-        update_rule: Median = rc.element(default=Median)
+@pytest.mark.parametrize("way", ["class attribute", "property", "setup", "element"])
+@pytest.mark.parametrize(
+    ("module", "base", "name", "make"),
+    [
+        (fedbuff, fedbuff.FedBuffServer, "update_rule", Median),
+        (fedsgd, GradientAggregator, "update_rule", Median),
+        (fedasync, fedasync.FedAsyncServer, "server_optimizer", lambda: FedAvgM(0.5, 0.5)),
+    ],
+)
+def test_a_part_of_a_subclass_is_left_to_it_with_a_warning(module, base, name, make, way, caplog):
+    async def setup(self):
+        await base.setup(self)
+        setattr(self, name, make())
 
-    app = build(fedbuff, buffer_size=3)
-    assert run(rc.replace(app, "server/coordinator", Own)) == run(build(fedbuff, buffer_size=3, rule=Median()))
+    body = {
+        "class attribute": {name: make()},
+        "property": {name: property(lambda self: make())},
+        "setup": {"setup": setup},
+        "element": {name: rc.element(default=make)},
+    }[way]
+    place = "server/aggregator" if module is fedsgd else "server/coordinator"
+    app = build(module, **({"buffer_size": 3} if module is fedbuff else {}))
+    assert run(rc.replace(app, place, type("Own", (base,), body))) == run(app)
+    [warning] = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert f"`{name}`" in warning and f"{name.partition('_')[2]}=" in warning
+
+
+def test_an_own_update_rule_that_is_no_rule_gets_no_warning(caplog):
+    class Own(GradientAggregator):
+        update_rule: str = rc.element(default=lambda: "nesterov")
+
+    assert run(rc.replace(build(fedsgd), "server/aggregator", Own)) == run(build(fedsgd))
+    assert not [record.message for record in caplog.records if record.levelname == "WARNING"]
 
 
 class Weighing(ssp.StaleSynchronousServer):

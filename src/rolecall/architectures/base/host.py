@@ -45,10 +45,26 @@ def offer(group: rc.Group[Any], inbox: Callable[[Any], InboxEnd[T]], message: T)
     return group._offer(inbox, message)  # pyright: ignore[reportPrivateUsage]
 
 
-def get_given_element(role: rc.Role, name: str) -> Any:
-    """Return an element only if it is given or has a default; a released subclass may use its name otherwise."""
-    has_default = getattr(getattr(type(role), name, None), "default", None) is not None
-    return getattr(role, name) if has_default or name in _get_host(role).hosting.elements else None
+def is_part_given(role: rc.Role, name: str) -> bool:
+    """Return whether the built-in element `update_rule` or `server_optimizer` is given.
+
+    A released subclass may have its own part of this name, and apply it itself. That one only gets a warning.
+    """
+    owner = next((each for each in type(role).__mro__ if name in vars(each)), None)
+    if owner is None:
+        return False
+    if is_packaged(owner) and name in _get_host(role).hosting.elements:
+        return True
+    own = vars(role).get(name, vars(owner)[name])
+    if isinstance(own, property) or callable(own) or hasattr(own, "step"):
+        text = "The built-in code does not apply the `%s` of this subclass. If it should, remove it and give %s=."
+        warn_once(role, name, text, name, name.partition("_")[2])
+    return False
+
+
+def get_given_part(role: rc.Role, name: str) -> Any:
+    """Return the element `update_rule` or `server_optimizer`, or None unless it `is_part_given`."""
+    return getattr(role, name) if is_part_given(role, name) else None
 
 
 def warn_once(role: rc.Role, key: object, text: str, *args: object) -> None:

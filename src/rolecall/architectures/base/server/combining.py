@@ -10,7 +10,7 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.host import get_given_element, merging, resume_optimizer, warn_once
+from rolecall.architectures.base.host import get_given_part, merging, resume_optimizer, warn_once
 from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.tolerance import choose_rule, require_updates
@@ -86,7 +86,7 @@ class MergingServer(SamplingServer):
     _has_moved = False
 
     def _get_server_optimizer(self) -> ServerOptimizer | None:
-        return cast(ServerOptimizer | None, get_given_element(self, "server_optimizer"))
+        return cast(ServerOptimizer | None, get_given_part(self, "server_optimizer"))
 
     async def _prepare(self) -> None:
         await super()._prepare()

@@ -14,7 +14,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.host import get_given_element, merging
+from rolecall.architectures.base.host import get_given_part, merging
 from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
@@ -148,7 +148,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
 
     @property
     def _given_rule(self) -> Rule | None:
-        return cast(Rule | None, get_given_element(self, "update_rule"))
+        return cast(Rule | None, get_given_part(self, "update_rule"))
 
     @property
     def _ended_fraction(self) -> float:
