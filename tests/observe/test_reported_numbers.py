@@ -97,8 +97,9 @@ def test_the_directory_of_a_comparison_names_the_clients_that_were_late(tmp_path
 
 def test_a_saved_comparison_keeps_an_infinite_option(tmp_path):
     [run] = rc.compare([fedavg], LogisticRegression, "digits", clients=2, rounds=1, seeds=1).runs
-    Comparison([structs.replace(run, options={"limit": math.inf, "lr": 0.1})]).save(tmp_path / "a.json")
-    assert Comparison.load(tmp_path / "a.json").runs[0].options == {"limit": math.inf, "lr": 0.1}
+    options = {"limit": math.inf, "floor": -math.inf, "fill": math.nan, "norm": "inf", "lr": 0.1}
+    Comparison([structs.replace(run, options=options)]).save(tmp_path / "a.json")
+    assert repr(Comparison.load(tmp_path / "a.json").runs[0].options) == repr(options)
 
 
 def test_a_repeated_round_is_placed_at_what_it_has_cost():
@@ -130,6 +131,12 @@ def test_the_terminal_counts_the_peers_of_the_last_test(uneven):
     assert f"mean of {'4 roles' if count == 4 else f'the {count} of 4 roles that got furthest'};" in out.getvalue()
 
 
+def count_work(history):
+    """Return the scores and the samples by round; on `local`, a test may be logged after work of the next round."""
+    reports = (metric for metric in history.metrics if "trained" in metric.values)
+    return history.curve("accuracy"), Counter((m.role, m.values["round"], m.values["trained"]) for m in reports)
+
+
 def test_a_stop_among_repeated_rounds_drops_the_abandoned_ones(tmp_path):
     seen, stop = [], threading.Event()
 
@@ -152,7 +159,69 @@ def test_a_stop_among_repeated_rounds_drops_the_abandoned_ones(tmp_path):
     assert read_summary(stopped.run_dir)["accuracy"] == score.accuracy
     whole = rc.run_sync(fedavg.app(LogisticRegression, "digits", clients=3, rounds=6), seed=1)
     resumed = rc.run_sync(app, resume="last", **options)
-    assert resumed.curve("accuracy", over="samples") == whole.curve("accuracy", over="samples")
+    assert count_work(resumed) == count_work(whole)
+
+
+@pytest.mark.parametrize("repeated", [1, 2])
+def test_a_stop_drops_the_abandoned_rounds_of_clients_that_have_not_trained_again(repeated, tmp_path):
+    seen, stop = [], threading.Event()
+
+    class Flaky(fedavg.Coordinator):
+        async def round(self, round, params):
+            seen.append(round)
+            if seen == [1, 2, 3, 4, 5]:
+                raise RuntimeError("once")
+            if len(seen) == 5 + repeated:
+                stop.set()
+                await anyio.sleep(0.3)  # the event is polled
+            return await super().round(round, params)
+
+    def build(**more):
+        return fedavg.app(LogisticRegression, "digits", clients=6, rounds=6, fraction=0.34, seed=1, **more)
+
+    app = rc.with_policy(build(coordinator=Flaky), "rerun", snapshot_every=100, backoff_s=0.01)
+    options = {"checkpoints": tmp_path, "checkpoint_every": 100}
+    stopped = rc.run_sync(app, stop=stop, **options)
+    assert max((metric.values.get("round", 0) for metric in stopped.metrics), default=0) == len(seen) - 5
+    resumed = rc.run_sync(app, resume="last", **options)
+    assert count_work(resumed) == count_work(rc.run_sync(build()))
+
+
+@pytest.mark.parametrize("later", [[2], [1, 2]])
+def test_a_restart_drops_no_rounds_of_another_routine(later):
+    failed = []
+
+    class Steady(rc.Role):
+        @rc.service
+        async def run(self) -> None:
+            for round in range(1, 7):
+                self.log(round=round, loss=1 / round)
+                await anyio.sleep(1)
+            for round in later:
+                self.log(round=round, tuned_loss=0.5)
+
+    class Flaky(rc.Role):
+        @rc.service
+        async def run(self) -> None:
+            if not failed:
+                failed.append(self.id)
+                await anyio.sleep(4.2)
+                raise RuntimeError("once")
+
+    nodes, roles = (
+        dict.fromkeys("ab", rc.NodeSpec()),
+        {"a": {"job": rc.RoleSpec(Steady)}, "b": {"job": rc.RoleSpec(Flaky)}},
+    )
+    app = rc.App(name="two", nodes=nodes, roles=roles, start=["a/job.run", "b/job.run"])
+    history = rc.run_sync(rc.with_policy(app, "rerun", "b/*", backoff_s=0.01), engine="sim")
+    assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 7)]
+
+
+def test_the_summary_has_the_scores_of_peers_beside_a_monitor_of_the_main_metric():
+    monitor = Metric(1.0, RoleId("watch/monitor"), {"round": 1, "fairness": 0.5})
+    peers = [Metric(1.0, RoleId(f"p{n}/peer"), {"round": 1, "accuracy": n / 4, "loss": n}) for n in (1, 2)]
+    series = Series([monitor, *peers], "fairness")
+    assert (series.tested("accuracy"), series.tested("loss")) == (0.375, 1.5)
 
 
 def test_the_summary_keeps_to_a_server_that_logs_the_main_metric():

@@ -43,7 +43,7 @@ def watch(run_dir):
 
 
 @pytest.mark.parametrize("budget", ["", ", epsilon=6"])
-def test_views_have_the_later_numbers_of_repeated_rounds(budget, tmp_path, monkeypatch):
+def test_views_have_the_later_numbers_of_repeated_rounds(budget, tmp_path, monkeypatch, caplog):
     mlflow = pytest.importorskip("mlflow")
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
@@ -56,7 +56,12 @@ def test_views_have_the_later_numbers_of_repeated_rounds(budget, tmp_path, monke
         points = client.get_metric_history(run.info.run_id, f"server/coordinator/{name}")
         return {point.step: point.value for point in points}
 
-    assert read("loss") == dict(history.curve("loss"))
+    tracked = read("loss")
+    if budget:  # it is spent after the repeated round 4, and MLflow cannot delete the abandoned round 5
+        del tracked[5]
+    assert tracked == dict(history.curve("loss"))
+    assert ("Trackers still show" in caplog.text) == bool(budget)
+    assert history.last("loss") == LogisticRegression().evaluate(history.final, rc.learn.test_set("digits")).loss
     assert max(read("epsilon")) <= 6
     assert run.data.metrics["server/coordinator/epsilon"] == history.last("epsilon")
     drawn = watch(history.run_dir).curve("epsilon", "round").y

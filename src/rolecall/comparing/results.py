@@ -246,7 +246,7 @@ class Comparison:
             hint = "Use .csv or .tsv for a spreadsheet, .json for Comparison.load, or Comparison.plot for a figure"
             raise ConfigError(str(path), f"a comparison cannot be saved as {path.suffix}", hint=hint)
         if (separator := _SEPARATORS.get(path.suffix.lower())) is None:
-            runs = [structs.replace(run, models={}, options=_spell_infinities(run.options)) for run in self.runs]
+            runs = [structs.replace(run, models={}, options=_spell_non_finite(run.options)) for run in self.runs]
             write_whole(path, [json.encode(_Stored(runs, self.target)), b"\n"])
             return
         records = self.records()
@@ -272,7 +272,7 @@ class Comparison:
         file = path / "comparison.json" if path.is_dir() else path
         hint = "Give a JSON file written by Comparison.save, or the output directory of rolecall compare"
         stored = read_json(file, _Stored, "a saved comparison", hint)
-        return cls([structs.replace(run, options=_read_infinities(run.options)) for run in stored.runs], stored.target)
+        return cls([structs.replace(run, options=_read_non_finite(run.options)) for run in stored.runs], stored.target)
 
     def __repr__(self) -> str:
         return format_table(self.summary(), self.metrics) if self.runs else "no runs"
@@ -296,13 +296,14 @@ class _Stored(msgspec.Struct):
     target: float | None = None
 
 
-def _spell_infinities(options: dict[str, Any]) -> dict[str, Any]:
-    """Return options with text for infinities, which JSON would turn into None."""
-    return {key: str(x) if isinstance(x, float) and math.isinf(x) else x for key, x in options.items()}
+def _spell_non_finite(options: dict[str, Any]) -> dict[str, Any]:
+    """Return options with `{"float": "inf"}` and the like for the numbers that JSON would turn into None."""
+    return {k: {"float": str(x)} if isinstance(x, float) and not math.isfinite(x) else x for k, x in options.items()}
 
 
-def _read_infinities(options: dict[str, Any]) -> dict[str, Any]:
-    return {key: float(x) if x in ("inf", "-inf") else x for key, x in options.items()}
+def _read_non_finite(options: dict[str, Any]) -> dict[str, Any]:
+    spelled = [{"float": text} for text in ("inf", "-inf", "nan")]
+    return {key: float(x["float"]) if x in spelled else x for key, x in options.items()}
 
 
 def _escape_formula(cell: object) -> object:

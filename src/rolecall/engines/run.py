@@ -350,6 +350,9 @@ async def _run(state: RunState, engine: str, on_control: OnControl | None, optio
 
     def history(result: RunResult) -> History:
         ordered, sent_bytes = state.repeats.settle(metrics, state.sent_bytes)
+        if state.trackers and len(ordered) < len(metrics):
+            text = "the run ended before it had repeated all rounds. Trackers still show the later, abandoned ones"
+            state.warn_once(state.conductor.home, text)
         kept = state.checkpoints
         earlier = [] if kept is None else kept.earlier_metrics
         logged = [*earlier, *continue_time(ordered, earlier)]

@@ -24,6 +24,7 @@ from rolecall.core.imports import require_package
 from rolecall.core.records import Metric, Record
 from rolecall.core.scores import (
     HELD_OUT,
+    MEASURES,
     RUN_MODEL,
     SCORED_METRICS,
     UNRANKED,
@@ -221,12 +222,19 @@ class Series:
         """Return the latest accuracy or loss on the test data, or else on the held-out data of clients."""
         if measure in self._secondary:
             return self._secondary[measure].last()
-        keys = filter(None, (self._primary_key(), self._choose_key(None)))  # clients may log the named metric
+        keys = [key for key in (self._primary_key(), self._choose_key(None)) if key]  # clients may log the named metric
+        keys = [key for key in keys if self._rates_model(key)] or keys
         key = min(keys, key=lambda key: rank_group(key[0], self._tracks[key].roles, self.holder), default=None)
         if key is None:
             return None
         tracks = (self._tracks.get((key[0], name)) for name in (measure, f"client_{measure}"))
         return next((track.last() for track in tracks if track is not None and track.has_number), None)
+
+    def _rates_model(self, key: tuple[str, str]) -> bool:
+        """Return whether a group holds the run's model, marks its scores as that model's, or tests a model."""
+        kind, names = key[0], (prefix + measure for measure in MEASURES for prefix in ("", "client_"))
+        is_own = "/" in kind or self.holder in self._tracks[key].roles
+        return is_own or any((kind, name) in self._tracks for name in names)
 
     def _primary_key(self) -> tuple[str, str] | None:
         return self._choose_key(self.named)
