@@ -9,7 +9,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import adpsgd, dedloc, fedasync, fedat, fedavg, fedbuff, fedsgd, gossip, selsync, ssp
 from rolecall.architectures.base import GradientAggregator, LossSelector, ParameterShard
-from rolecall.learn import FedAvgM, Median, Objective
+from rolecall.learn import FedAvgM, Median, Objective, TrimmedMean
 from tests.architectures.small import MODEL, SEED, shares
 
 DATA = shares(4)
@@ -71,7 +71,7 @@ def test_a_role_may_assign_its_own_attribute(module, base, name, value):
         (fedasync, fedasync.FedAsyncServer, "server_optimizer", lambda: FedAvgM(0.5, 0.5)),
     ],
 )
-def test_a_part_of_a_subclass_is_left_to_it_with_a_warning(module, base, name, make, way, caplog):
+def test_a_part_of_a_subclass_is_left_to_it_and_hides_none_of_the_builder(module, base, name, make, way, caplog):
     async def setup(self):
         await base.setup(self)
         setattr(self, name, make())
@@ -83,10 +83,12 @@ def test_a_part_of_a_subclass_is_left_to_it_with_a_warning(module, base, name, m
         "element": {name: rc.element(default=make)},
     }[way]
     place = "server/aggregator" if module is fedsgd else "server/coordinator"
-    app = build(module, **({"buffer_size": 3} if module is fedbuff else {}))
-    assert run(rc.replace(app, place, type("Own", (base,), body))) == run(app)
-    [warning] = [record.message for record in caplog.records if record.levelname == "WARNING"]
-    assert f"`{name}`" in warning and f"{name.partition('_')[2]}=" in warning
+    options = {"buffer_size": 3} if module is fedbuff else {}
+    given = {"rule": TrimmedMean(0.34)} if name == "update_rule" else {"optimizer": FedAvgM(0.3, 0.9)}
+    apps = [build(module, **options), build(module, **options, **given)]
+    finals = [run(rc.replace(app, place, type("Own", (base,), body))) for app in apps]
+    assert finals == [run(app) for app in apps] and finals[0] != finals[1]
+    assert not [record.message for record in caplog.records if record.levelname == "WARNING"]
 
 
 def test_an_own_update_rule_that_is_no_rule_gets_no_warning(caplog):

@@ -70,7 +70,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     Each client's tier (from 1) is logged as `tier` with `client` and `latency_s`, each tier's round as `merged_tier`.
     """
 
-    update_rule: Rule | None = rc.element(optional=True)
+    builder_rule: Rule | None = rc.element(optional=True)
     tiering = rc.State(TierState)
     receives = "model"
 
@@ -124,9 +124,9 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
             self._record_latency(worker, anyio.current_time() - self._timed_since_s.pop(worker))
             return
         current = next(current for current in self._open.values() if worker in current.waiting)
-        if self._given_rule is None:
+        if self.builder_rule is None:
             await merging(self, self.params, current.mean.add, update.values, update.samples)
-        kept = NO_TENSORS if self._given_rule is None else update.values
+        kept = NO_TENSORS if self.builder_rule is None else update.values
         current.updates[worker] = Update(kept, update.samples, update.loss)
         current.waiting.remove(worker)
 
@@ -146,9 +146,9 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
 
     async def _merge_tier(self, number: int, ended: _TierRound) -> None:
         tier, updates = self.tiering.tiers[number], [ended.updates[who] for who in sorted(ended.updates)]
-        if self._given_rule is None:
+        if self.builder_rule is None:
             tier.model = await merging(self, self.params, ended.mean.result)
-        elif model := await self._apply_rule(self._given_rule, updates, ended.expected):
+        elif model := await self._apply_rule(self.builder_rule, updates, ended.expected):
             tier.model = model
         else:
             return
@@ -180,7 +180,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
             self.logger.warning(text, ", ".join(silent), "Give more rounds or fewer tiers, or a deadline_s")
 
     def _fits_rule(self, members: int) -> bool:
-        rule = self._given_rule
+        rule = self.builder_rule
         return rule is None or count_share(self.fraction, members) >= count_needed_updates(rule)
 
     def _form_tiers(self) -> None:

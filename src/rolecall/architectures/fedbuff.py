@@ -50,9 +50,9 @@ class UpdateBuffer(msgspec.Struct, frozen=True):
 class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size server_lr distinct fraction"):
     """Takes a step whenever `buffer_size` updates have arrived, and a final one with any remaining updates."""
 
-    update_rule: Rule | None = rc.element(optional=True)
+    builder_rule: Rule | None = rc.element(optional=True)
     optimizer: ServerOptimizer | None = rc.element(optional=True)
-    server_optimizer = None  # the element is named `optimizer` here
+    builder_optimizer = None  # the element is named `optimizer` here
     buffer = rc.State(UpdateBuffer)
     receives = "change"
 
@@ -68,7 +68,7 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
         state = resume_optimizer(self, self.progress, self.buffer.optimizer)
         self.buffer = msgspec.structs.replace(self.buffer, optimizer=state)
         await super()._prepare()
-        if self.buffer.senders and (self._given_rule is None) != bool(self.buffer.total):
+        if self.buffer.senders and (self.builder_rule is None) != bool(self.buffer.total):
             self.logger.warning("rule= has been added or removed since the checkpoint, so its buffer is discarded.")
             self.buffer = UpdateBuffer(optimizer=self.buffer.optimizer)
         if not self.distinct and 0 < (updates := self.rounds * len(self.trainers)) < self.buffer_size:
@@ -113,12 +113,12 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
         params, count = self.params, len(buffer.senders)
         size = self.count_combined(len(self.clocks) + len({who for who in buffer.senders if who not in self.clocks}))
         total, statistics = buffer.total, buffer.statistics
-        if self._given_rule is not None:
+        if self.builder_rule is not None:
             expected = self.count_combined(len(self.progress.clocks))
-            if count < size and count < count_needed_updates(self._given_rule) <= expected:
+            if count < size and count < count_needed_updates(self.builder_rule) <= expected:
                 self.logger.warning("the last %d updates are too few for the rule, and are not applied.", count)
                 return buffer.optimizer
-            combined = await self._apply_rule(self._given_rule, buffer.updates, count if count < size else expected)
+            combined = await self._apply_rule(self.builder_rule, buffer.updates, count if count < size else expected)
             if combined is None:
                 return buffer.optimizer
             total = (combined.only("trained") - params.only("trained")) * count
@@ -131,7 +131,7 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
 
     def _add(self, buffer: UpdateBuffer, sender: rc.RoleId, update: Push, weight: float) -> UpdateBuffer:
         change, statistics, senders = update.values.only("trained"), update.buffers, (*buffer.senders, sender)
-        if self._given_rule is not None:
+        if self.builder_rule is not None:
             model = self.params.replace(self.params.only("trained") + change * weight).replace(statistics)
             updates = (*buffer.updates, Update(model, update.samples, update.loss))
             return UpdateBuffer(senders, optimizer=buffer.optimizer, updates=updates)

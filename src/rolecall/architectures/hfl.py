@@ -131,7 +131,7 @@ def _assemble(build: Build) -> rc.App:
     if callable(build["lr"]):  # the schedule of the devices is made for this number of steps, so it is no parameter
         of_cells, of_devices = {"steps": build["steps"]}, {"lr": partial(lr_of_step, build["lr"], build["steps"])}
     of_macro = aggregation_elements(build)
-    rule = {"update_rule": with_own_copies(of_macro["rule"])} if "rule" in of_macro else {}
+    rule = {"builder_rule": with_own_copies(of_macro["rule"])} if "rule" in of_macro else {}
     cell = build.role("cell", {"model": workload.model, **rule}, **of_cells)
     keeping = wait_for_heads(cell.options["deadline_s"], [cell.options["steps"]], cells)
     first = make_coordinator(build, workload, keeping, [CellKeeper], in_tree=True, without=["deadline_s"])

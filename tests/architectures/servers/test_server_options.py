@@ -320,7 +320,7 @@ def test_options_without_a_meaning_are_refused(name, options, message):
 def test_a_rule_that_needs_more_updates_than_a_step_has_is_refused(name, too_few, count, enough):
     with pytest.raises(ConfigError, match=f"Krum needs 5 updates, and {name} combines {count}"):
         build(name, rule=Krum(), **too_few)
-    assert "update_rule" in build(name, rule=Krum(), **enough).roles["server"]["coordinator"].elements
+    assert "builder_rule" in build(name, rule=Krum(), **enough).roles["server"]["coordinator"].elements
 
 
 def test_a_step_that_is_made_too_small_for_the_rule_after_the_build_ends_the_run():

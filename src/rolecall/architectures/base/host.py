@@ -45,28 +45,6 @@ def offer(group: rc.Group[Any], inbox: Callable[[Any], InboxEnd[T]], message: T)
     return group._offer(inbox, message)  # pyright: ignore[reportPrivateUsage]
 
 
-def is_part_given(role: rc.Role, name: str) -> bool:
-    """Return whether the built-in element `update_rule` or `server_optimizer` is given.
-
-    A released subclass may have its own part of this name, and apply it itself. That one only gets a warning.
-    """
-    owner = next((each for each in type(role).__mro__ if name in vars(each)), None)
-    if owner is None:
-        return False
-    if is_packaged(owner) and name in _get_host(role).hosting.elements:
-        return True
-    own = vars(role).get(name, vars(owner)[name])
-    if isinstance(own, property) or callable(own) or hasattr(own, "step"):
-        text = "The built-in code does not apply the `%s` of this subclass. If it should, remove it and give %s=."
-        warn_once(role, name, text, name, name.partition("_")[2])
-    return False
-
-
-def get_given_part(role: rc.Role, name: str) -> Any:
-    """Return the element `update_rule` or `server_optimizer`, or None unless it `is_part_given`."""
-    return getattr(role, name) if is_part_given(role, name) else None
-
-
 def warn_once(role: rc.Role, key: object, text: str, *args: object) -> None:
     """Log a warning, unless the role has logged one with this `text` and `key`."""
     if (text, key) not in (seen := vars(role).setdefault("_warned_once", set())):
@@ -101,7 +79,7 @@ def resume_optimizer(role: rc.Role, kept: Any, state: OptimizerState) -> Optimiz
     The configured element counts, since a role that switches optimizers by itself means them to share the state.
     """
     if (name := vars(role).get("_optimizer_class")) is None:
-        sources = map(_get_host(role).hosting.elements.get, ("server_optimizer", "outer_optimizer", "optimizer"))
+        sources = map(_get_host(role).hosting.elements.get, ("builder_optimizer", "outer_optimizer", "optimizer"))
         source = next((each for each in sources if each), None)
         # A user's class or factory is named and not called, since it may block the event loop.
         found = source and (built(source, 0) if is_packaged(source.make) else source.make)

@@ -15,7 +15,7 @@ from rolecall.app.spec import App
 from rolecall.core.errors import ConfigError
 
 _KINDS: Final = ("rule", "optimizer", "objective", "transforms")
-"""The last words of the names of these elements, as in `update_rule`."""
+"""The last words of the names of these elements, as in `builder_rule`."""
 
 
 def describe_parts(app: App) -> dict[str, str]:

@@ -59,7 +59,8 @@ class Aggregation(Configurable):
 def aggregation_elements(build: Build, kind: str = "aggregator") -> dict[str, rc.ElementSpec]:
     """Return the elements for `rule` and `optimizer`, as far as they were given, named as a kind of role has them."""
     declared = declared_elements(build.architecture.roles[kind])
-    slots = {slot.partition("_")[2]: slot for slot in ("update_rule", "server_optimizer") if slot in declared}
+    # Where a released role lacked these elements, its subclasses may use the plainer names themselves.
+    slots = {slot.partition("_")[2]: slot for slot in ("builder_rule", "builder_optimizer") if slot in declared}
     given = {word: build.get(word) for word in ("rule", "optimizer")}
     return {slots.get(word, word): rc.ElementSpec(value=value) for word, value in given.items() if value is not None}
 

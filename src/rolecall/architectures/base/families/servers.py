@@ -58,7 +58,8 @@ def make_roles(
         raise ConfigError(build.name, "local_steps= overrides epochs=", hint="Give only one of them")
     workload = prepare_workload(build)
     server = make_coordinator(build, workload, aggregation_elements(build, "coordinator"), **server_options or {})
-    if "update_rule" in server.elements and build["coordinator"] is None:  # a user's class is checked at its first step
+    # A user's class is checked at its first step.
+    if "builder_rule" in server.elements and build["coordinator"] is None:
         _require_updates_for_rule(build, workload.clients)
     if clients_test(server):
         server = structs.replace(server, extensions=[BackgroundClientTester, *server.extensions])

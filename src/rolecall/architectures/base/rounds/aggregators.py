@@ -13,7 +13,7 @@ from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.needs import Need, find_needs
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
-from rolecall.architectures.base.host import get_given_part, is_part_given, merging, resume_optimizer
+from rolecall.architectures.base.host import merging, resume_optimizer
 from rolecall.architectures.base.rounds.trees import HeadReport, TreeHead
 from rolecall.architectures.base.tolerance import UPDATE_HOOKS, choose_rule, has_own_hook
 from rolecall.architectures.base.training.trainers import Learner
@@ -92,7 +92,7 @@ class _Combiner(rc.Role):
         for name in _list_watched(type(self)) - self._read_elements:
             part, self._read_elements = vars(self).get(name), self._read_elements | {name}
             if part is not None and getattr(part, "weighting", None) != "samples":
-                option, reason = f"{name.removeprefix('update_')}=", "an override combines the updates without it"
+                option, reason = f"{name.removeprefix('builder_')}=", "an override combines the updates without it"
                 warn_of_no_effect(str(self.id), option, reason, "Call the overridden method with super()")
 
     @rc.service
@@ -315,7 +315,7 @@ class GradientStepper(_Combiner):
     """Makes steps of the model's optimizer, whose state goes on from step to step, along the mean of gradients."""
 
     model: learn.Differentiable = rc.element()
-    update_rule: learn.Rule | None = cast(Any, _WatchedElement(None, optional=True))
+    builder_rule: learn.Rule | None = cast(Any, _WatchedElement(None, optional=True))
     state = rc.State(SteppingState)
     lr: learn.LearningRate = 0.1
     _hook_needs: ClassVar[Mapping[str, Need]] = {"stepped": "all_updates"}
@@ -325,10 +325,10 @@ class GradientStepper(_Combiner):
     ) -> Tensors:
         """Return `params` after a step in a round (from 1).
 
-        Without an `update_rule`, the gradients are weighted by their samples, or all `equal`.
+        Without the builder's `rule=`, the gradients are weighted by their samples, or all `equal`.
         """
         gradients = await load_adapter("services:screen")(self, gradients, params)
-        rule = get_given_part(self, "update_rule")
+        rule = self.builder_rule
         rule = None if rule is None else choose_rule(self, rule, len(gradients), _count_expected(self))
         mean = await self.compute(self._combine, list(gradients.values()), rule, equal, cost=0)
         mean = await transform_result(self, "on_result", mean, params, round)
@@ -347,11 +347,7 @@ class GradientStepper(_Combiner):
         return msgspec.structs.replace(mean, values=mean.values.replace(merged.only("trained")), buffers=buffers)
 
     def _accepts_mean(self) -> bool:
-        return not is_part_given(self, "update_rule") and not find_needs(self)
-
-    def _warn_of_unread_parts(self) -> None:
-        if is_part_given(self, "update_rule"):
-            super()._warn_of_unread_parts()
+        return vars(self).get("builder_rule") is None and not find_needs(self)
 
 
 class GradientAggregator(GradientStepper):
@@ -363,7 +359,7 @@ class GradientAggregator(GradientStepper):
     @rc.service
     async def apply(self, gradients: dict[rc.RoleId, learn.Gradient], params: Tensors, round: int) -> Tensors:
         """Return `params` after the optimizer step of a round (counted from 1)."""
-        if not is_part_given(self, "update_rule") and getattr(self.model, "_sums_loss", False):
+        if vars(self).get("builder_rule") is None and getattr(self.model, "_sums_loss", False):
             problem = "with a summed loss, each batch counts by the square of its size"
             warn_once(f"{self.id}: {problem}. Unless all have one size, use reduction='mean'.")
         return await self.stepped(gradients, params, round)

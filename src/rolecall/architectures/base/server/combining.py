@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
-from typing import ClassVar, Final, cast
+from typing import ClassVar, Final
 
 import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.host import get_given_part, merging, resume_optimizer, warn_once
+from rolecall.architectures.base.host import merging, resume_optimizer, warn_once
 from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.tolerance import choose_rule, require_updates
@@ -81,12 +81,12 @@ def _draw_order(rng: np.random.Generator, count: int) -> Iterator[int]:
 class MergingServer(SamplingServer):
     """Base class of servers that combine trained models or their changes, and may have a server optimizer."""
 
-    server_optimizer: ServerOptimizer | None = rc.element(optional=True)
+    builder_optimizer: ServerOptimizer | None = rc.element(optional=True)
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
     _has_moved = False
 
     def _get_server_optimizer(self) -> ServerOptimizer | None:
-        return cast(ServerOptimizer | None, get_given_part(self, "server_optimizer"))
+        return self.builder_optimizer
 
     async def _prepare(self) -> None:
         await super()._prepare()
@@ -95,7 +95,7 @@ class MergingServer(SamplingServer):
     async def round(self, round: int, params: Tensors) -> Tensors:
         version, params = self.version, await super().round(round, params)
         if self.version > version and not self._has_moved:
-            parts = {"rule": self._given_rule, "optimizer": self._get_server_optimizer()}
+            parts = {"rule": getattr(self, "builder_rule", None), "optimizer": self._get_server_optimizer()}
             for name, part in parts.items():
                 if part is not None:
                     warn_once(self, name, "%s= has no effect unless the code that calls `set_model` applies it.", name)

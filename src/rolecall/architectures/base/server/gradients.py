@@ -103,7 +103,7 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     async def _step_if_due(self) -> None:
         if stalenesses := self._stalenesses:
             self._stalenesses = []
-            has_rule = self._given_rule is not None
+            has_rule = getattr(self, "builder_rule", None) is not None
             if (has_rule or len(stalenesses) == 1) and has_own_hook(type(self), "weigh"):
                 case = "a rule" if has_rule else "a step along a single gradient"
                 warn_once(self, None, "`weigh` has no effect on %s. Scale gradients in `on_update`.", case)
@@ -146,7 +146,7 @@ class BarrierServer(GradientServer, SamplingServer):
     At a barrier, a `fraction` of the workers is drawn for each step, and a round is that step.
     """
 
-    update_rule: learn.Rule | None = rc.element(optional=True)
+    builder_rule: learn.Rule | None = rc.element(optional=True)
 
     def _has_barrier(self) -> bool:
         return True
@@ -160,7 +160,7 @@ class BarrierServer(GradientServer, SamplingServer):
     async def _prepare(self) -> None:
         await super()._prepare()
         self._held: dict[rc.RoleId, Push] = {}
-        if self._given_rule is not None and not self._has_barrier():
+        if self.builder_rule is not None and not self._has_barrier():
             raise ConfigError("rule", f"{self.id} has no barrier at which gradients meet", hint="Give staleness=0")
 
     async def _begin_round(self) -> None:
@@ -169,19 +169,19 @@ class BarrierServer(GradientServer, SamplingServer):
             self._workers_in_round = self.count_combined(len(self.clocks))
 
     def _needs_whole_gradients(self) -> bool:
-        return self._given_rule is not None or super()._needs_whole_gradients()
+        return self.builder_rule is not None or super()._needs_whole_gradients()
 
     async def _add_gradient(self, worker: rc.RoleId, update: Push) -> None:
-        if self._given_rule is None:
+        if self.builder_rule is None:
             return await super()._add_gradient(worker, update)
         self._held[worker] = update
 
     async def _combine_gradients(self) -> tuple[Tensors, Tensors] | None:
-        if self._given_rule is None:
+        if self.builder_rule is None:
             return await super()._combine_gradients()
         pushes, self._held = [self._held[who] for who in sorted(self._held)], {}
         updates = [learn.Update(p.values.replace(p.buffers), p.samples, p.loss, p.metrics) for p in pushes]
-        found = await self._apply_rule(self._given_rule, updates, self.count_combined(len(self.progress.clocks)))
+        found = await self._apply_rule(self.builder_rule, updates, self.count_combined(len(self.progress.clocks)))
         if found is None:
             return None
         buffers = found.select({name: name for name in pushes[0].buffers})

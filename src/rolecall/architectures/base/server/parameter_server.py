@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, ClassVar, NamedTuple, TypeVar, TypeVarTuple, cast
+from typing import Any, ClassVar, NamedTuple, TypeVar, TypeVarTuple
 
 import anyio
 import msgspec
@@ -14,7 +14,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
-from rolecall.architectures.base.host import get_given_part, merging
+from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.coordinators import RoundCoordinator
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
@@ -26,7 +26,7 @@ from rolecall.core.errors import CallerError, ConfigError, Parked, QuorumMissed,
 from rolecall.core.groups import Within
 from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
-from rolecall.learn import OptimizerState, Rule, Update
+from rolecall.learn import OptimizerState, Update
 from rolecall.learn.merging import InvalidUpdate, update_fault
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.transforms import Stage
@@ -145,10 +145,6 @@ class ParameterServer(RoundCoordinator, ServerLink):
     def version(self) -> int:
         """The number of times the model has been updated."""
         return self.progress.version
-
-    @property
-    def _given_rule(self) -> Rule | None:
-        return cast(Rule | None, get_given_part(self, "update_rule"))
 
     @property
     def _ended_fraction(self) -> float:
