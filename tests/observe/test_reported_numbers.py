@@ -10,6 +10,7 @@ from collections import Counter
 from statistics import fmean
 
 import anyio
+import msgspec
 import pytest
 from msgspec import structs
 
@@ -187,8 +188,9 @@ def test_a_stop_drops_the_abandoned_rounds_of_clients_that_have_not_trained_agai
     assert count_work(resumed) == count_work(rc.run_sync(build()))
 
 
+@pytest.mark.parametrize("name", ["tuned_loss", "loss"])
 @pytest.mark.parametrize("later", [[2], [1, 2]])
-def test_a_restart_drops_no_rounds_of_another_routine(later):
+def test_a_restart_drops_no_rounds_of_another_routine(later, name):
     failed = []
 
     class Steady(rc.Role):
@@ -198,7 +200,7 @@ def test_a_restart_drops_no_rounds_of_another_routine(later):
                 self.log(round=round, loss=1 / round)
                 await anyio.sleep(1)
             for round in later:
-                self.log(round=round, tuned_loss=0.5)
+                self.log(round=round, **{name: 1 / round})
 
     class Flaky(rc.Role):
         @rc.service
@@ -214,7 +216,72 @@ def test_a_restart_drops_no_rounds_of_another_routine(later):
     )
     app = rc.App(name="two", nodes=nodes, roles=roles, start=["a/job.run", "b/job.run"])
     history = rc.run_sync(rc.with_policy(app, "rerun", "b/*", backoff_s=0.01), engine="sim")
-    assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 7)]
+    assert failed and dict(history.curve("loss")) == {round: 1 / round for round in range(1, 7)}
+
+
+class Progress(msgspec.Struct):
+    done: int = 0
+
+
+def test_a_restart_drops_no_rounds_of_a_worker_that_does_not_redo_them():
+    evaluated, failed = set(), []
+
+    class Worker(rc.Role):
+        @rc.service
+        async def evaluate(self, round: int) -> None:
+            if round not in evaluated:
+                evaluated.add(round)
+                self.log(round=round, loss=1 / round)
+
+    class Loop(rc.Role):
+        state = rc.State(Progress)
+        worker = rc.one()
+
+        @rc.task(resumable=True)
+        async def run(self) -> None:
+            while self.state.done < 8:
+                await self.safe_point()
+                if self.state.done == 5 and not failed:
+                    failed.append(self.id)
+                    raise RuntimeError("once")
+                await self.worker.evaluate(self.state.done + 1)
+                self.state.done += 1
+
+    Loop.__annotations__["worker"] = Worker  # a local class cannot be named in text
+    roles = {"a": {"job": rc.RoleSpec(Loop)}, "b": {"worker": rc.RoleSpec(Worker)}}
+    nodes, related = dict.fromkeys("ab", rc.NodeSpec()), {"a/job": {"worker": "b/worker"}}
+    app = rc.App(name="skips", nodes=nodes, roles=roles, start="a/job.run", relationships=related)
+    history = rc.run_sync(rc.with_policy(app, "rerun", snapshot_every=3, backoff_s=0.01), engine="sim")
+    assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 9)]
+
+
+@pytest.mark.parametrize(("snapshot_every", "repeated"), [(6, 1), (4, 2)])
+def test_a_stop_drops_the_abandoned_rounds_of_a_second_phase(snapshot_every, repeated, tmp_path):
+    plan = [(phase, round) for phase in ("warm-up", "main") for round in range(1, 6)]
+    seen, stop = [], threading.Event()
+
+    class Loop(rc.Role):
+        state = rc.State(Progress)
+
+        @rc.task(resumable=True)
+        async def run(self) -> None:
+            while self.state.done < len(plan):
+                await self.safe_point()
+                seen.append(self.state.done)
+                if seen == list(range(10)):
+                    raise RuntimeError("once")
+                self.log(phase=plan[self.state.done][0], round=plan[self.state.done][1])
+                self.state.done += 1
+                if len(seen) == 10 + repeated:
+                    stop.set()
+                    await anyio.sleep(0.3)  # the event is polled
+
+    app = rc.App(name="phases", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
+    app = rc.with_policy(app, "rerun", snapshot_every=snapshot_every, backoff_s=0.01)
+    options = {"checkpoints": tmp_path, "checkpoint_every": 100}
+    assert rc.run_sync(app, stop=stop, **options).status == "stopped"
+    resumed = rc.run_sync(app, resume="last", **options)
+    assert [(m.values["phase"], m.values["round"]) for m in resumed.metrics if "phase" in m.values] == plan
 
 
 def test_the_summary_has_the_scores_of_peers_beside_a_monitor_of_the_main_metric():

@@ -191,6 +191,8 @@ class Routines:
         self._hung.difference_update(roles)
         if mains:
             self._run.repeats.rewind(roles)
+            for role in roles:
+                self._run.repeats.follow(role)
         self.supervisor.note_return(node, roles)
         await self._members.agent(node).start_mains(mains)
 

@@ -284,7 +284,7 @@ class SnapshotKeeper:
         role = RoleId(routine.rpartition(".")[0])
         nodes = [node, *self._driven_nodes(node)]
         driven = {each for other in nodes for each in self._places.roles.get(other, ())} - {role}
-        living, followers = driven.difference(restored, self._run.recovering), None
+        living, followers = driven.difference(restored, self._run.recovering), set[RoleId]()
         if len(self._calls) > 1 or self._places.mains or self._had_mains:
             self._warn_of_rollback(role, living, "other routines may use them")
         elif routine not in self._rounds:
@@ -307,8 +307,7 @@ class SnapshotKeeper:
                 if not isinstance(error, RoleLost):
                     self._run.log("warning", other, f"its roles could not be rolled back: {error}")
         self._run.repeats.rewind([each for each in self._run.repeats.roles if each not in self._places.mains])
-        if followers is not None:
-            self._run.repeats.follow(role, followers, self._rounds[routine])
+        self._run.repeats.follow(role, followers)
         if self._checkpointer is not None:
             await self._checkpointer.continue_counting(node, routine, self._rounds.get(routine))
 

@@ -24,8 +24,9 @@ class RepeatedMetrics:
         self._recent: defaultdict[RoleId, list[Metric]] = defaultdict(list)
         self._expected: dict[tuple[RoleId, Hashable], list[Metric]] = {}
         self._reached: dict[RoleId, int] = {}
-        """The highest round of each role since it began to repeat rounds."""
+        """The round that each role is at, once it has begun to repeat rounds."""
         self._leaders: dict[RoleId, RoleId] = {}
+        """For each role that was rolled back, the role whose rounds it takes part in, which may be itself."""
 
     @property
     def roles(self) -> list[RoleId]:
@@ -42,8 +43,8 @@ class RepeatedMetrics:
         waiting = self._expected.get(repeat_key(metric)) if self._expected else None
         first = waiting.pop() if waiting else metric
         self._recent[metric.role].append(first)
-        if first is not metric or metric.role in self._reached:
-            self._reached[metric.role] = max(round, self._reached.get(metric.role, round))
+        if first is not metric or round > self._reached.get(metric.role, round):
+            self._reached[metric.role] = round
         if first is metric:
             return metric
         first.values.update(metric.values)
@@ -60,8 +61,8 @@ class RepeatedMetrics:
             id(metric)
             for waiting in self._expected.values()
             for metric in waiting
-            if (reached := self._reached.get(self._leaders.get(metric.role, metric.role))) is not None
-            and is_after(metric, reached)
+            if (leader := self._leaders.get(metric.role)) in self._reached
+            and is_after(metric, self._reached[leader])
             and metric.values.keys().isdisjoint(("left_out", *EPSILON_METRICS))
         }
         order = [index for index, metric in enumerate(metrics) if id(metric) not in abandoned]
@@ -78,14 +79,12 @@ class RepeatedMetrics:
         """Note that these roles are back at their last snapshots."""
         for role in roles:
             self._reached.pop(role, None)
-            self._leaders.pop(role, None)
             for metric in reversed(self._recent.pop(role, [])):
                 self._expected.setdefault(repeat_key(metric), []).append(metric)
 
-    def follow(self, leader: RoleId, roles: Iterable[RoleId], round: int) -> None:
-        """Note that roles were rolled back with a leader to the end of a round; they may not be in its next ones."""
-        self._reached[leader] = round
-        self._leaders |= dict.fromkeys(roles, leader)
+    def follow(self, leader: RoleId, roles: Iterable[RoleId] = ()) -> None:
+        """Note that a role has lost its work since its snapshot, with the roles that were rolled back for it."""
+        self._leaders |= dict.fromkeys((leader, *roles), leader)
 
 
 def extract_epsilons(metric: Metric) -> Metric | None:
