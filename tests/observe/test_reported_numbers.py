@@ -138,7 +138,8 @@ def count_work(history):
     return history.curve("accuracy"), Counter((m.role, m.values["round"], m.values["trained"]) for m in reports)
 
 
-def test_a_stop_among_repeated_rounds_drops_the_abandoned_ones(tmp_path):
+def make_flaky_coordinator(repeated):
+    """Return a coordinator that fails in round 5, the rounds that it has begun, and a stop for a repeated round."""
     seen, stop = [], threading.Event()
 
     class Flaky(fedavg.Coordinator):
@@ -146,11 +147,16 @@ def test_a_stop_among_repeated_rounds_drops_the_abandoned_ones(tmp_path):
             seen.append(round)
             if seen == [1, 2, 3, 4, 5]:
                 raise RuntimeError("once")
-            if seen[5:] == [1, 2]:
+            if seen[5:] == list(range(1, repeated + 1)):
                 stop.set()
                 await anyio.sleep(0.3)  # the event is polled
             return await super().round(round, params)
 
+    return Flaky, seen, stop
+
+
+def test_a_stop_among_repeated_rounds_drops_the_abandoned_ones(tmp_path):
+    Flaky, seen, stop = make_flaky_coordinator(2)
     app = fedavg.app(LogisticRegression, "digits", clients=3, rounds=6, coordinator=Flaky)
     app = rc.with_policy(app, "rerun", snapshot_every=100, backoff_s=0.01)
     options = {"seed": 1, "checkpoints": tmp_path / "kept", "checkpoint_every": 100}
@@ -165,17 +171,7 @@ def test_a_stop_among_repeated_rounds_drops_the_abandoned_ones(tmp_path):
 
 @pytest.mark.parametrize("repeated", [1, 2])
 def test_a_stop_drops_the_abandoned_rounds_of_clients_that_have_not_trained_again(repeated, tmp_path):
-    seen, stop = [], threading.Event()
-
-    class Flaky(fedavg.Coordinator):
-        async def round(self, round, params):
-            seen.append(round)
-            if seen == [1, 2, 3, 4, 5]:
-                raise RuntimeError("once")
-            if len(seen) == 5 + repeated:
-                stop.set()
-                await anyio.sleep(0.3)  # the event is polled
-            return await super().round(round, params)
+    Flaky, seen, stop = make_flaky_coordinator(repeated)
 
     def build(**more):
         return fedavg.app(LogisticRegression, "digits", clients=6, rounds=6, fraction=0.34, seed=1, **more)

@@ -52,7 +52,6 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
 
     builder_rule: Rule | None = rc.element(optional=True)
     optimizer: ServerOptimizer | None = rc.element(optional=True)
-    builder_optimizer = None  # the element is named `optimizer` here
     buffer = rc.State(UpdateBuffer)
     receives = "change"
 
@@ -60,7 +59,9 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
     server_lr: float = rc.option(1.0, "the learning rate of that step", above=0)
     distinct: bool = rc.option(False, "a client whose update is in the buffer waits, so a step has K different clients")
 
-    def _get_server_optimizer(self) -> ServerOptimizer | None:
+    @property
+    def builder_optimizer(self) -> ServerOptimizer | None:  # type: ignore[override]  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The element `optimizer`, which this server has in place of its base's."""
         return self.optimizer
 
     async def _prepare(self) -> None:

@@ -85,9 +85,6 @@ class MergingServer(SamplingServer):
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server", "on_result")
     _has_moved = False
 
-    def _get_server_optimizer(self) -> ServerOptimizer | None:
-        return self.builder_optimizer
-
     async def _prepare(self) -> None:
         await super()._prepare()
         self.progress.optimizer = resume_optimizer(self, self.progress, self.progress.optimizer)
@@ -95,8 +92,7 @@ class MergingServer(SamplingServer):
     async def round(self, round: int, params: Tensors) -> Tensors:
         version, params = self.version, await super().round(round, params)
         if self.version > version and not self._has_moved:
-            parts = {"rule": getattr(self, "builder_rule", None), "optimizer": self._get_server_optimizer()}
-            for name, part in parts.items():
+            for name, part in ("rule", getattr(self, "builder_rule", None)), ("optimizer", self.builder_optimizer):
                 if part is not None:
                     warn_once(self, name, "%s= has no effect unless the code that calls `set_model` applies it.", name)
         return params
@@ -107,7 +103,7 @@ class MergingServer(SamplingServer):
         combined = await transform_change(
             self, "on_result", combined, params, round=round, samples=samples, step=self.version
         )
-        if (optimizer := self._get_server_optimizer()) is not None:
+        if (optimizer := self.builder_optimizer) is not None:
             combined, state = await merging(self, params, step_trained, optimizer, params, combined, state)
         self.set_model(combined)
         return state
