@@ -15,12 +15,13 @@ import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import easgd, fedavg, gossip
+from rolecall.architectures import easgd, etree, fedavg, gossip
+from rolecall.architectures.base import Trainer
 from rolecall.comparing import Comparison
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Metric
 from rolecall.dashboard.curves import CurveIndex
-from rolecall.learn import LogisticRegression
+from rolecall.learn import LogisticRegression, load
 from rolecall.observe.curve import Series
 from rolecall.observe.events import Summary
 from rolecall.observe.progress import PlainProgress
@@ -300,3 +301,59 @@ def test_the_dashboard_counts_peers_and_not_their_records():
         for _ in range(2):
             index.add(Metric(time_s, RoleId(f"{peer}/peer"), {"round": round, "loss": 1 / round}))
     assert index.curve("loss", "time", lambda _: None, (0, 1)).y == [1.0]
+
+
+def test_the_restart_of_one_start_call_keeps_the_metrics_of_another():
+    failed = []
+
+    class Steady(rc.Role):
+        @rc.service
+        async def run(self) -> None:
+            for rounds in (6, 2):  # train, then fine-tune
+                for round in range(1, rounds + 1):
+                    self.log(round=round, loss=10 * rounds + round)
+                    await anyio.sleep(1)
+
+    class Flaky(rc.Role):
+        @rc.service
+        async def run(self) -> None:
+            self.log(round=1, attempt=len(failed))
+            await anyio.sleep(5.5)
+            if not failed:
+                failed.append(self.id)
+                raise RuntimeError("once")
+
+    roles = {"a": {"job": rc.RoleSpec(Steady)}, "b": {"job": rc.RoleSpec(Flaky)}}
+    app = rc.App(name="two", nodes=dict.fromkeys("ab", rc.NodeSpec()), roles=roles, start=["a/job.run", "b/job.run"])
+    history = rc.run_sync(rc.with_policy(app, "rerun", "b/*", backoff_s=0.01), engine="sim")
+    assert [loss for _, loss in history.curve("loss")] == [61, 62, 63, 64, 65, 66, 21, 22]
+    assert history.curve("attempt") == [(1, 1)]
+
+
+@pytest.mark.parametrize(
+    ("builder", "options", "failing"),
+    [
+        (etree, {"steps": (3,)}, 11),
+        (etree, {"steps": (2,)}, 3),
+        (etree, {"steps": (3,), "organize_every": 1}, 10),
+        (fedavg, {"quorum": 1.0}, 4),
+    ],
+)
+def test_resuming_a_failed_round_counts_each_sample_once(builder, options, failing, tmp_path):
+    is_broken = True
+
+    class Fragile(Trainer):
+        async def train(self, params, round):
+            if is_broken and round == failing and (builder is etree or self.id.home == "client1"):
+                raise RuntimeError("broken")
+            return await super().train(params, round)
+
+    data = load("digits")  # without a test split, so the clients of a server test while the next round runs
+    tested = {"test": data} if builder is etree else {}
+    app = builder.app(LogisticRegression, data, clients=4, rounds=5, trainer=Fragile, **options, **tested)
+    saved = {"engine": "sim", "seed": 1, "checkpoints": tmp_path, "checkpoint_every": 100}
+    with pytest.raises(rc.errors.ApplicationFailed):
+        rc.run_sync(app, **saved)
+    is_broken = False
+    resumed, undisturbed = rc.run_sync(app, resume="failed", **saved), rc.run_sync(app, engine="sim", seed=1)
+    assert resumed.resumed_round and resumed.records()[-1]["samples"] == undisturbed.records()[-1]["samples"]

@@ -28,7 +28,7 @@ from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import HeldModel, StateSummary, params_of, round_of
 from rolecall.engines.node.reports import FOREVER, Legend, SnapshotReference, TypedValue
 from rolecall.engines.node.saved_states import read_snapshot
-from rolecall.engines.recovery.checkpoint_file import Checkpoint, MetricPacker, is_after
+from rolecall.engines.recovery.checkpoint_file import Checkpoint, MetricPacker, is_after, list_until
 from rolecall.engines.recovery.checkpoints import Checkpoints
 from rolecall.engines.recovery.layers import note_layers, require_same_frozen
 from rolecall.engines.recovery.migration import RolePlaces
@@ -424,7 +424,7 @@ class Checkpointer:
             if taken.holder is not None and all(role in taken.checkpoint.roles for role in started_roles(self._run)):
                 done = max(self._round, self._round + max((await self._hold_at(0)).values(), default=0) - 1)
                 last = taken.counters.get(taken.holder, done)
-                metrics = [m for m in taken.metrics if self._is_asynchronous or not is_after(m, last)]
+                metrics = taken.metrics if self._is_asynchronous else list_until(taken.metrics, taken.holder, last)
                 checkpoint = msgspec.structs.replace(taken.checkpoint, round=done)
                 taken = taken._replace(checkpoint=checkpoint, metrics=metrics)
                 await anyio.to_thread.run_sync(self._write_failed, taken, limiter=self._writing)

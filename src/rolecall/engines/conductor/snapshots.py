@@ -306,7 +306,8 @@ class SnapshotKeeper:
             for other, error in failures.items():
                 if not isinstance(error, RoleLost):
                     self._run.log("warning", other, f"its roles could not be rolled back: {error}")
-        self._run.repeats.rewind([each for each in self._run.repeats.roles if each not in self._places.mains])
+        independent = self._places.mains.keys() | (self._started.keys() - {role})  # their own routines go on
+        self._run.repeats.rewind([each for each in self._run.repeats.roles if each not in independent])
         self._run.repeats.follow(role, followers)
         if self._checkpointer is not None:
             await self._checkpointer.continue_counting(node, routine, self._rounds.get(routine))

@@ -219,6 +219,22 @@ def is_after(metric: Metric, round: int) -> bool:
     return isinstance(own, int) and own > round
 
 
+def list_until(metrics: Sequence[Metric], leader: RoleId, round: int) -> list[Metric]:
+    """Return the metrics until the end of a role's round, by time.
+
+    Other roles may count several steps as rounds in one of its own, so all stay that precede its results of that round.
+    """
+    ordered = sorted(metrics, key=lambda metric: metric.time_s)
+    results = (
+        index
+        for index, metric in enumerate(ordered)
+        if metric.role == leader and metric.values.get("round") == round
+        if any(name != "round" and not isinstance(value, str) for name, value in metric.values.items())
+    )
+    end = next(results, 0)
+    return [metric for index, metric in enumerate(ordered) if index < end or not is_after(metric, round)]
+
+
 def _best_beside(directory: Path, last_round: int) -> BestModel | None:
     saved, model = directory / "best-checkpoint.safetensors", directory / "best-model.safetensors"
     if not saved.exists() or not model.exists():
