@@ -16,6 +16,7 @@ from rolecall.architectures.base.peers.replicas import PeerState, Replica
 from rolecall.architectures.base.rounds.coordinators import FederationState, RoundCoordinator
 from rolecall.architectures.base.tolerance import Tolerant
 from rolecall.architectures.base.training.testers import PeriodicTests
+from rolecall.core.errors import list_some
 from rolecall.core.notices import warn_once
 from rolecall.core.records import Loggable
 from rolecall.core.scores import HELD_OUT, TESTED_SAMPLES, average_metric
@@ -140,6 +141,7 @@ class PeerEarlyStopper(_Stopper, Replica):
 
     stopping_peers: rc.Group[PeerEarlyStopper] = rc.many()
     _tested: tuple[int, Mapping[str, float]] = (0, {})
+    _skipped_verdicts = 0
 
     @rc.service(concurrent=True)
     async def stopping_status(self) -> StoppingStatus:
@@ -206,7 +208,7 @@ class PeerEarlyStopper(_Stopper, Replica):
                 return False
             statuses = [status for status in statuses if status.round >= round]
         elif not all(status.round for status in statuses):
-            self.log(round=round, stopping_score=math.nan)
+            self._skip_verdict(round, [who for who, status in replies.items() if not status.round])
             return True  # the first nodes to arrive may be better than the mean will be for long
         values = _mean_values([status.values for status in statuses])
         if getattr(self, "holds_run_model", False):
@@ -216,6 +218,13 @@ class PeerEarlyStopper(_Stopper, Replica):
             samples = int(sum(one.values.get(HELD_OUT[0], 0) for one in statuses if metric in one.values))
             self._judge(round, values, self.test_every, **({TESTED_SAMPLES: samples} if samples else {}))
         return True
+
+    def _skip_verdict(self, round: int, untested: list[rc.RoleId]) -> None:
+        self.log(round=round, stopping_score=math.nan)
+        self._skipped_verdicts += 1
+        if self._skipped_verdicts == self.early_stopping.patience + 1 and self._judge_id == self.id:
+            text = "early stopping still waits for the first test of %s, and counts no round before it. %s."
+            self.logger.warning(text, list_some(untested), "Lower test_every")
 
 
 def _mean_values(tests: list[dict[str, float]]) -> dict[str, float]:

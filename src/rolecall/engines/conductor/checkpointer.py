@@ -103,8 +103,9 @@ class Checkpointer:
         self._is_job = run.job is not None or IN_CONDUCTOR_POD.get()
         """Whether a cluster may end the hosts together with this process, and then resume the run."""
         self._most_failures = 0
-        self._metric = read_main_metric(run.app)
-        self._rule = find_stopping_rule(run.deployed) if self._metric is None else None
+        named, rule = read_main_metric(run.app), find_stopping_rule(run.deployed)
+        self._metric = None if rule is not None and rule.criterion == str(named) else named
+        self._rule = rule if self._metric is None else None
         self._criterion: str | None = None if self._rule is None else self._rule.criterion
         if self._metric is not None:
             self._criterion = f"main {self._metric}"
@@ -114,7 +115,7 @@ class Checkpointer:
             logger.warning("resume: earlier scores are of %s, so only later rounds can be the best", other)
             run.best = None
             checkpoints.forget_best()
-        if self._round and (rule := self._rule or find_stopping_rule(run.deployed)) is not None:
+        if self._round and rule is not None:
             run.outdated_round = self._round if checkpoints.has_outdated_scores(rule.criterion) else 0
         run.observers.append(self._observe)
         run.on_routine_ended = self._tell

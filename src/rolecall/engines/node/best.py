@@ -83,7 +83,7 @@ class BestModels:
 
     def on_metric(self, instance: RoleInstance, values: Mapping[str, MetricValue]) -> None:
         """Note what a role has logged."""
-        round, scored = values.get("round"), scored_metric(values, self._metric)
+        round, scored = values.get("round"), self._score(instance, values)
         if scored is None or type(round) is not int or instance.status.over:
             return
         role, tested = instance.id, ScoredRound(round, scored[1], scored[0])
@@ -105,6 +105,14 @@ class BestModels:
         if model is not None and not self._keeps_model(instance):
             model = None  # a client has no safe point, so its model would stay here throughout its next round
         self._pending[role] = _Pending(tested, instance, model, round_of(state))
+
+    def _score(self, instance: RoleInstance, values: Mapping[str, MetricValue]) -> tuple[str, float] | None:
+        """Return what ranks a round; if early stopping monitors the main metric, its score, which covers all peers."""
+        criterion = getattr(vars(instance.role).get("early_stopping"), "criterion", None)
+        monitored = MainMetric.parse(criterion) if criterion and isinstance(criterion, str) else None
+        if STOPPING_SCORE in values and self._metric in (None, monitored):
+            return scored_metric(values)
+        return scored_metric(values, self._metric or monitored)
 
     def _keeps_model(self, instance: RoleInstance) -> bool:
         return instance.id in self._named or not (self._only_named or _has_earlier_peers(instance))
