@@ -189,10 +189,9 @@ class Routines:
             self._checkpointer.note_late(mains)
         self._mains.update(dict.fromkeys(mains, node))
         self._hung.difference_update(roles)
-        if mains:
-            self._run.repeats.rewind(roles)
-            for role in roles:
-                self._run.repeats.follow(role)
+        for role in roles if mains else ():
+            is_at_safe_point = self.snapshots.get_saved_round(f"{role}.main") is not None
+            self._run.repeats.restart(role, (), [role], is_at_safe_point=is_at_safe_point)
         self.supervisor.note_return(node, roles)
         await self._members.agent(node).start_mains(mains)
 

@@ -307,8 +307,8 @@ class SnapshotKeeper:
                 if not isinstance(error, RoleLost):
                     self._run.log("warning", other, f"its roles could not be rolled back: {error}")
         independent = self._places.mains.keys() | (self._started.keys() - {role})  # their own routines go on
-        self._run.repeats.rewind([each for each in self._run.repeats.roles if each not in independent])
-        self._run.repeats.follow(role, followers)
+        rewound = [each for each in self._run.repeats.roles if each not in independent]
+        self._run.repeats.restart(role, followers, rewound, is_at_safe_point=routine in self._rounds)
         if self._checkpointer is not None:
             await self._checkpointer.continue_counting(node, routine, self._rounds.get(routine))
 

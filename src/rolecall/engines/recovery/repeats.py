@@ -4,13 +4,67 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Final
 
 from msgspec.structs import force_setattr
 
 from rolecall.core.ids import RoleId
 from rolecall.core.privacy_account import EPSILON_METRICS
 from rolecall.core.records import Metric
-from rolecall.engines.recovery.checkpoint_file import is_after
+
+_LASTING: Final = ("left_out", *EPSILON_METRICS)
+"""Absences and spent privacy count even if their round is abandoned."""
+
+
+@dataclass(slots=True)
+class _Logged:
+    """A metric with its round and its place in the order of logging; one that `stays` counts without being repeated."""
+
+    metric: Metric
+    round: int
+    place: int
+    stays: bool
+
+
+@dataclass
+class _Attempt:
+    """How far a restarted role, the `leader`, and the roles that were rolled back with it have got again.
+
+    Attributes:
+        is_at_safe_point: whether it began at a snapshot between two rounds.
+        first_place: the place of the first metric that the leader has repeated.
+        repeated: the last metric that each role has repeated.
+        new_rounds: the highest round in which each role has logged something new.
+    """
+
+    leader: RoleId
+    is_at_safe_point: bool
+    first_place: int | None = None
+    repeated: dict[RoleId, _Logged] = field(default_factory=dict[RoleId, _Logged])
+    new_rounds: dict[RoleId, int] = field(default_factory=dict[RoleId, int])
+
+    def note(self, logged: _Logged, *, is_new: bool) -> None:
+        role = logged.metric.role
+        if not is_new:
+            self.repeated[role] = logged
+            if role == self.leader and self.first_place is None:
+                self.first_place = logged.place
+        elif "stopped_early" not in logged.metric.values:  # a budget may end it before its first round
+            self.new_rounds[role] = max(logged.round, self.new_rounds.get(role, logged.round))
+
+    def is_before(self, logged: _Logged) -> bool:
+        """Return whether this attempt has yet to reach a metric of an earlier one, and so has not skipped it."""
+        role, leader = logged.metric.role, self.leader
+        if not self.repeated and (leader in self.new_rounds or not self.is_at_safe_point):
+            return False  # nothing shows that it takes the same way again
+        own, led = self.repeated.get(role), self.repeated.get(leader)
+        if logged.place < max(own.place if own else 0, self.first_place or 0):
+            return False
+        # Round numbers may begin again in a later phase, so the order decides among a role's own repeated metrics.
+        rounds = self.new_rounds.get(role), self.new_rounds.get(leader), led.round if led and role != leader else None
+        return all(round is None or round < logged.round for round in rounds)
 
 
 class RepeatedMetrics:
@@ -21,12 +75,10 @@ class RepeatedMetrics:
 
     def __init__(self) -> None:
         self.on_repeat: Callable[[Metric], None] = lambda first: None
-        self._recent: defaultdict[RoleId, list[Metric]] = defaultdict(list)
-        self._expected: dict[tuple[RoleId, Hashable], list[Metric]] = {}
-        self._reached: dict[RoleId, int] = {}
-        """The round that each role is at, once it has begun to repeat rounds."""
-        self._leaders: dict[RoleId, RoleId] = {}
-        """For each role that was rolled back, the role whose rounds it takes part in, which may be itself."""
+        self._places = count()
+        self._recent: defaultdict[RoleId, list[_Logged]] = defaultdict(list)
+        self._expected: dict[RoleId, dict[Hashable, list[_Logged]]] = {}
+        self._attempts: dict[RoleId, _Attempt] = {}
 
     @property
     def roles(self) -> list[RoleId]:
@@ -40,11 +92,14 @@ class RepeatedMetrics:
         """
         if not isinstance(round := metric.values.get("round"), int):
             return metric
-        waiting = self._expected.get(repeat_key(metric)) if self._expected else None
-        first = waiting.pop() if waiting else metric
-        self._recent[metric.role].append(first)
-        if first is not metric or round > self._reached.get(metric.role, round):
-            self._reached[metric.role] = round
+        if (expected := self._expected.get(metric.role)) and (waiting := expected.get(repeat_key(metric))):
+            logged = waiting.pop()
+        else:
+            logged = _Logged(metric, round, next(self._places), stays=False)
+        first, logged.stays = logged.metric, not metric.values.keys().isdisjoint(_LASTING)
+        self._recent[metric.role].append(logged)
+        if (attempt := self._attempts.get(metric.role)) is not None:
+            attempt.note(logged, is_new=first is metric)
         if first is metric:
             return metric
         first.values.update(metric.values)
@@ -55,16 +110,10 @@ class RepeatedMetrics:
     def settle(self, metrics: Sequence[Metric], sent_bytes: Sequence[int] = ()) -> tuple[list[Metric], list[int]]:
         """Return the metrics that count and their byte counts, by time: other processes report late.
 
-        A role that is still repeating rounds has abandoned its later ones. Absences and spent privacy stay.
+        A role that is still repeating rounds has abandoned its later ones.
         """
-        abandoned = {
-            id(metric)
-            for waiting in self._expected.values()
-            for metric in waiting
-            if (leader := self._leaders.get(metric.role)) in self._reached
-            and is_after(metric, self._reached[leader])
-            and metric.values.keys().isdisjoint(("left_out", *EPSILON_METRICS))
-        }
+        undecided = (each for each in self._list_expected(self._attempts) if not each.stays)
+        abandoned = {id(each.metric) for each in undecided if self._attempts[each.metric.role].is_before(each)}
         order = [index for index, metric in enumerate(metrics) if id(metric) not in abandoned]
         order.sort(key=lambda index: metrics[index].time_s)
         counts = [sent_bytes[index] for index in order] if len(sent_bytes) == len(metrics) else []
@@ -75,16 +124,27 @@ class RepeatedMetrics:
         for role in roles:
             self._recent.pop(role, None)
 
-    def rewind(self, roles: Iterable[RoleId]) -> None:
-        """Note that these roles are back at their last snapshots."""
-        for role in roles:
-            self._reached.pop(role, None)
-            for metric in reversed(self._recent.pop(role, [])):
-                self._expected.setdefault(repeat_key(metric), []).append(metric)
+    def restart(
+        self, leader: RoleId, followers: Iterable[RoleId], rewound: Iterable[RoleId], *, is_at_safe_point: bool
+    ) -> None:
+        """Note that a role begins again at its snapshot, so that the `rewound` roles may repeat their metrics.
 
-    def follow(self, leader: RoleId, roles: Iterable[RoleId] = ()) -> None:
-        """Note that a role has lost its work since its snapshot, with the roles that were rolled back for it."""
-        self._leaders |= dict.fromkeys((leader, *roles), leader)
+        The `followers` were rolled back with it, and so have lost their work too.
+        """
+        attempts = dict.fromkeys((leader, *followers), _Attempt(leader, is_at_safe_point))
+        for logged in self._list_expected(attempts):
+            before = self._attempts.get(logged.metric.role)
+            if before is None or ((before.repeated or before.new_rounds) and not before.is_before(logged)):
+                logged.stays = True  # an earlier attempt has skipped it
+        self._attempts |= attempts
+        for role in rewound:
+            if role not in attempts:
+                self._attempts.pop(role, None)
+            for logged in reversed(self._recent.pop(role, [])):
+                self._expected.setdefault(role, {}).setdefault(repeat_key(logged.metric), []).append(logged)
+
+    def _list_expected(self, roles: Iterable[RoleId]) -> list[_Logged]:
+        return [logged for role in roles for waiting in self._expected.get(role, {}).values() for logged in waiting]
 
 
 def extract_epsilons(metric: Metric) -> Metric | None:
