@@ -312,6 +312,12 @@ def test_a_role_can_log_to_a_file_of_its_own(
     assert "w2: by a library" in caplog.messages
 
 
+def test_workers_end_by_themselves_when_debug_messages_are_logged(caplog):
+    caplog.set_level(logging.DEBUG)
+    assert rc.run_sync(toy(), engine="processes").status == "ok"
+    assert "linked" in caplog.text and "was killed" not in caplog.text
+
+
 def test_the_secret_of_a_run_is_in_no_log_command_line_or_environment(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -323,7 +329,8 @@ def test_the_secret_of_a_run_is_in_no_log_command_line_or_environment(
         seen.append(repr(record))
         if isinstance(record, StatusChange) and record.status == "ready":
             for child in psutil.Process().children(recursive=True):
-                seen.extend(Path(f"/proc/{child.pid}/{kind}").read_text() for kind in ("cmdline", "environ"))
+                with suppress(ProcessLookupError, FileNotFoundError):  # an earlier test's process may have ended
+                    seen.extend(Path(f"/proc/{child.pid}/{kind}").read_text() for kind in ("cmdline", "environ"))
 
     assert rc.run_sync(toy(), engine="processes", observers=[observe]).status == "ok"
     out, err = capfd.readouterr()

@@ -756,8 +756,8 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
                 return
             await self._send_records(encoded[: len(encoded) // 2])
             await self._send_records(encoded[len(encoded) // 2 :])
-        except RoleLost as error:  # this node ends, or waits for the next conductor
-            logger.debug("%s: %d records are lost: %s", self._node.name, len(encoded), error)
+        except RoleLost:  # this node ends, or waits for the next conductor
+            pass  # a log message would be one more record to report, without end
 
 
 def managed_by(conductor: str, configured: Mapping[str, Target]) -> Target:
