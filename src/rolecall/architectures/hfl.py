@@ -42,6 +42,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, added_later
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, LearningRate, Update, WeightedMean, lr_at
+from rolecall.learn.merging import keep_parts
 from rolecall.learn.metrics import mean_metrics
 from rolecall.learn.transforms import Stage
 
@@ -71,7 +72,8 @@ class Cell(Learner, TreeHead, GradientStepper):
         with self.busy():
             for step in range((round - 1) * self.steps, round * self.steps):
                 with self._skipping_empty_round(round):
-                    params, gradients = await self._train_step(params, step + 1, round)
+                    stepped, gradients = await self._train_step(params, step + 1, round)
+                    params = keep_parts(stepped, params)
                     self._require_server_transforms()
                     samples += sum(gradient.samples for gradient in gradients.values())
                     means = mean_metrics(gradients.values())

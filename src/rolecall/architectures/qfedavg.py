@@ -15,6 +15,8 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import fedavg, keywords
 from rolecall.architectures.base import Coordinator, Trainer
+from rolecall.architectures.base.building.architecture import Build
+from rolecall.architectures.base.building.needs import find_needs
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
@@ -77,8 +79,16 @@ def fair_step(updates: Sequence[Update], params: Tensors, q: float) -> Tensors:
     return weighted_mean(updates).replace(Tensors.mean([start, *models], [curvature, *weights]))
 
 
+def _assemble(build: Build) -> rc.App:
+    if who := find_needs(build.role_class("aggregator")).get("all_updates"):
+        problem = f"{who} needs each client's update, but gets one that is already merged"
+        warn_once(f"qfedavg: {problem}. Override `merged` of FairCoordinator, or declare needs = ().")
+    return fedavg.assemble_variant(build)
+
+
 QFEDAVG = fedavg.FEDAVG.variant(
     "qfedavg",
+    _assemble,
     coordinator=FairCoordinator,
     trainer=LossReportingTrainer,
     refuses={**fedavg.WITHOUT_PRIVACY, "rule": "q-FedAvg has its own aggregation rule. Remove rule="},

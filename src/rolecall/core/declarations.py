@@ -63,6 +63,7 @@ def declarations(cls: type) -> Declarations:
     )
     _check_signatures(found)
     _check_handlers(found)
+    _warn_of_hidden_state(cls)
     return found
 
 
@@ -162,6 +163,19 @@ def is_packaged_class(role_class: type[Role]) -> bool:
 def name_without_extensions(cls: type) -> str:
     """Return the name of a class, or of the base of one that `combined` has made."""
     return cls.__name__.partition("+")[0]
+
+
+def _warn_of_hidden_state(cls: type) -> None:
+    """Warn if a user's subclass replaces a state of a packaged role with one that lacks some of its fields."""
+    for name, kept in members_of(cls, State).items():
+        owner, *bases = (base for base in cls.__mro__ if isinstance(vars(base).get(name), State))
+        base = next((each for each in bases if is_packaged(each) and issubclass(owner, each)), None)
+        if base is None or is_packaged(owner):
+            continue
+        lost = vars(base)[name].type
+        if not all(hasattr(kept.type, field) for field in getattr(lost, "__struct_fields__", ())):
+            problem = f"{owner.__name__}.{name} replaces the state {type_name(lost)} of {base.__name__}"
+            warn_once(f"{problem}. To keep both, give yours another name, or derive its type from that one.")
 
 
 def _warn_of_replaced_state(made: type[Role], parts: tuple[type[Role], ...]) -> None:

@@ -294,7 +294,19 @@ def apply_rule(rule: Rule, updates: Sequence[Update]) -> Tensors:
     result = _require_finite(rule, call_part(rule, _OWN_GENERATOR, rule, updates), models)
     if not is_packaged(rule):
         warn_of_changed_constants(getattr(rule, "__name__", type(rule).__name__), result, models)
-    return result
+    return keep_parts(result, models[0] if models else None)
+
+
+def keep_parts(model: Tensors, earlier: Tensors | None) -> Tensors:
+    """Return a model with the parts of an earlier one if it has none, as after `Tensors(net.state_dict())`.
+
+    Its running statistics would otherwise be clipped, compressed and stepped like weights.
+    """
+    if earlier is None or not isinstance(cast(object, model), Tensors) or model.spec == earlier.spec:
+        return model
+    is_lost = {entry.part for entry in model.spec} == {"trained"} != {entry.part for entry in earlier.spec}
+    shapes = [{entry.name: entry.signature for entry in each.spec} for each in (model, earlier)]
+    return earlier.replace(model) if is_lost and shapes[0] == shapes[1] else model
 
 
 def warn_of_changed_constants(who: str, result: Tensors, models: Sequence[Tensors]) -> None:

@@ -1,7 +1,7 @@
 """Converts `context.state` to and from the entries of a client's memory.
 
 "state.a" is the tensor `a` and "state.a=" the number; "state.a/b" is an item of a dict, and "state.a|b" of `Tensors`.
-"state.a=/" and "state.a=|" mark an empty dict and empty `Tensors`.
+"state.a=/" and "state.a=|" mark an empty dict and empty `Tensors`. "state.a=*" and "state.a=*/b" mark a parameter.
 """
 
 from __future__ import annotations
@@ -28,12 +28,18 @@ def unpack_state(memory: Tensors | None, device: torch.device) -> dict[str, Any]
         return state
     for name, value in kept.torch().items():
         key, mark, item, *_ = (*_MARK.split(name.removeprefix(STATE), maxsplit=1), "", "")
+        if f"{STATE}{key}=*{mark}{item}" in kept:
+            value = torch.nn.Parameter(value.to(device, copy=True))
+        elif mark in ("", "/"):
+            value = value.to(device, copy=True)
         if mark == "/":
-            state.setdefault(key, {})[item] = value.to(device, copy=True)
+            state.setdefault(key, {})[item] = value
+        elif mark == "=" and item.startswith("*"):
+            continue
         elif mark == "=" and item:
             state[key] = {} if item == "/" else NO_TENSORS
         elif mark != "|":
-            state[key] = value.item() if mark else value.to(device, copy=True)
+            state[key] = value.item() if mark else value
         elif key not in state:
             prefix = f"{STATE}{key}|"
             state[key] = kept.select({each: each.removeprefix(prefix) for each in kept if each.startswith(prefix)})
@@ -63,7 +69,7 @@ def _pack_value(key: object, value: object) -> Tensors:
     if isinstance(value, Tensors):
         return value.select({item: f"{name}|{item}" for item in value})
     if isinstance(value, torch.Tensor):
-        return Tensors({name: value})
+        return _pack_tensors(name, {"": value})
     if isinstance(value, int | float | np.number | np.bool_):
         return Tensors({f"{name}=": np.asarray(value)})
     if isinstance(value, Mapping):
@@ -71,6 +77,11 @@ def _pack_value(key: object, value: object) -> Tensors:
             if not isinstance(item, str) or not torch.is_tensor(found):
                 cure = "A dict may only map strings to torch tensors. Store a number under its own key of context.state"
                 raise CallerError(f"context.state[{key!r}][{item!r}] is a {type(found).__name__}. {cure}.")
-        return Tensors({f"{name}/{item}": tensor for item, tensor in value.items()})
+        return _pack_tensors(name, {f"/{item}": tensor for item, tensor in value.items()})
     cure = "Store a torch tensor, a dict of tensors by name (such as a module's state_dict()), rc.Tensors or a number"
     raise CallerError(f"context.state[{key!r}] is a {type(value).__name__}, which cannot be kept. {cure}.")
+
+
+def _pack_tensors(name: str, tensors: Mapping[str, torch.Tensor]) -> Tensors:
+    learned = {f"{name}=*{end}": np.asarray(0) for end, each in tensors.items() if each.requires_grad and each.is_leaf}
+    return Tensors({name + end: each for end, each in tensors.items()} | learned)

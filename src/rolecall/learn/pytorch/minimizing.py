@@ -124,6 +124,8 @@ class Minimization:
         for table, earlier in self._earlier_hooks:
             for key in table.keys() - earlier:
                 del table[key]
+        for objective in self.penalizing:
+            _warn_of_untrained_fields(objective)
 
     def add_penalties(self, loss: torch.Tensor, inputs: Any, outputs: Any, targets: Any, share: float) -> torch.Tensor:
         """Return the loss of a batch plus `share` times each penalty."""
@@ -160,6 +162,14 @@ class Minimization:
         if self._proximal.mu:
             held = {name: value for name, value in parameters.items() if name in self.context.received_parameters}
             self._proximal.adjust_gradients(_densify(held), self.context)
+
+
+def _warn_of_untrained_fields(objective: Objective) -> None:
+    for name, value in list(vars(objective).items()):
+        held = value.parameters() if isinstance(value, nn.Module) else [value]
+        if any(isinstance(each, nn.Parameter) and each.grad is not None for each in held):
+            cure = "To train it, make it a part of the model; else freeze it with requires_grad_(False)"
+            warn_once(f"{type(objective).__name__}.{name} gets gradients, but is neither trained nor sent. {cure}.")
 
 
 def warn_of_short_training(objective: AnyObjective | None, steps: int) -> None:

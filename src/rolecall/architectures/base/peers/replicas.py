@@ -25,6 +25,7 @@ from rolecall.core.notices import warn_once
 from rolecall.core.options import check_values, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, Differentiable, Gradient, LearningRate, Update, lr_at, mean_metrics, personal
+from rolecall.learn.merging import keep_parts
 from rolecall.learn.model import LOCAL, NO_TENSORS, Trainable, resolve_batch_size, select_personal_layers
 from rolecall.learn.sharing import SharingState
 from rolecall.learn.stopping import StoppingState
@@ -267,7 +268,7 @@ class Replica(RoundHooks, Worker):
     async def finish_round(self, params: Tensors) -> None:
         """Store `params` as the node's model, and advance to the next round."""
         self._require_parts_used(self.state.round + 1)
-        self.state.params = params
+        self.state.params = params = keep_parts(params, self.state.params)
         self.state.round += 1
         await self.report_round(self.state.round, params)
 

@@ -34,6 +34,7 @@ from rolecall.learn.merging import (
     InvalidUpdate,
     Weighting,
     apply_rule,
+    keep_parts,
     step_trained,
     update_fault,
     warn_of_changed_constants,
@@ -93,7 +94,7 @@ class _Combiner(rc.Role):
             part, self._read_elements = vars(self).get(name), self._read_elements | {name}
             if part is not None and getattr(part, "weighting", None) != "samples":
                 option, reason = f"{name.removeprefix('builder_')}=", "an override combines the updates without it"
-                warn_of_no_effect(str(self.id), option, reason, "Call the overridden method with super()")
+                warn_of_no_effect(str(self.id), option, reason, "Build on the result of super()")
 
     @rc.service
     async def list_needs(self) -> dict[str, str]:
@@ -106,10 +107,11 @@ def _count_expected(role: UpdateAggregator | GradientStepper) -> int:
 
 
 def check_own_merge(role: rc.Role, sent: Mapping[rc.RoleId, object], merged: Tensors) -> Tensors:
-    """Return the result of `merged`; warn if an override has changed a mask or indices."""
+    """Return the result of `merged` with the parts of the model; warn if an override has changed a mask or indices."""
     if has_own_hook(type(role), "merged") and isinstance(cast(object, merged), Tensors):
         models = [each.params for each in sent.values() if isinstance(each, learn.Update)]
         warn_of_changed_constants(f"{name_without_extensions(type(role))}.merged", merged, models)
+        return keep_parts(merged, models[0] if models else None)
     return merged
 
 

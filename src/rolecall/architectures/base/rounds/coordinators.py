@@ -40,6 +40,7 @@ from rolecall.core.endpoints import GroupCall
 from rolecall.core.groups import Within
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Parametric, Update, WeightedMean
+from rolecall.learn.merging import keep_parts
 from rolecall.learn.stopping import StoppingState
 from rolecall.learn.transforms import Stage
 
@@ -89,7 +90,7 @@ class RoundCoordinator(RoundHooks):
         """Run a round; packaged extensions wrap this to act outside of all overrides of `round`."""
         empty_rounds = self._empty_rounds
         await self._await_lost_clients(round)
-        params = await self.round(round, params)
+        params = keep_parts(await self.round(round, params), params)
         self._skipped_in_a_row = self._skipped_in_a_row + 1 if self._empty_rounds > empty_rounds else 0
         return params
 

@@ -27,7 +27,7 @@ from rolecall.core.groups import Within
 from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Update
-from rolecall.learn.merging import InvalidUpdate, update_fault
+from rolecall.learn.merging import InvalidUpdate, keep_parts, update_fault
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.transforms import Stage
 
@@ -158,7 +158,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     def set_model(self, params: Tensors) -> None:
         """Make `params` the next version of the model."""
         require_transformed(self, "on_result")
-        self.state.params = params
+        self.state.params = keep_parts(params, self.state.params)
         self.progress.version += 1
 
     def run_in_background(self, function: Callable[[*Ts], Awaitable[None]], *args: *Ts) -> None:
