@@ -358,3 +358,63 @@ def test_a_restart_keeps_the_rounds_of_a_phase_that_it_skips(tuned, failing, is_
     history = rc.run_sync(rc.with_policy(app, "rerun", backoff_s=0.01), engine="sim")
     rounds = [metric.values["round"] for metric in history.metrics if metric.role == "a/job"]
     assert failed and rounds == [*range(1, 9), *range(1, tuned + 1)]
+
+
+@pytest.mark.parametrize("prepare_s", [0, 100])
+def test_a_worker_with_a_start_call_of_its_own_has_its_repeated_rounds_once(prepare_s):
+    failed = []
+
+    class Worker(rc.Role):
+        @rc.service(concurrent=True)
+        async def prepare(self) -> None:
+            await anyio.sleep(prepare_s)
+
+        @rc.service(concurrent=True)
+        async def train(self, round: int) -> None:
+            self.log(round=round, loss=1 / round)
+
+    class Loop(rc.Role):
+        state = rc.State(Progress)
+        worker = rc.one()
+
+        @rc.task(resumable=True)
+        async def run(self) -> None:
+            while self.state.done < 6:
+                await self.safe_point()
+                await self.worker.train(self.state.done + 1)
+                await anyio.sleep(1)
+                if self.state.done == 4 and not failed:
+                    failed.append(self.id)
+                    raise RuntimeError("once")
+                self.state.done += 1
+
+    Loop.__annotations__["worker"] = Worker  # a local class cannot be named in text
+    roles = {"a": {"job": rc.RoleSpec(Loop)}, "b": {"worker": rc.RoleSpec(Worker)}}
+    nodes, related = dict.fromkeys("ab", rc.NodeSpec()), {"a/job": {"worker": "b/worker"}}
+    app = rc.App(name="two", nodes=nodes, roles=roles, start=["a/job.run", "b/worker.prepare"], relationships=related)
+    history = rc.run_sync(rc.with_policy(app, "rerun", "a/*", snapshot_every=3, backoff_s=0.01), engine="sim")
+    assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 7)]
+
+
+@pytest.mark.parametrize("snapshot_every", [1, 100])
+def test_a_routine_that_returns_without_logging_again_keeps_its_rounds(snapshot_every):
+    on_disk, failed = set(), []
+
+    class Loop(rc.Role):
+        state = rc.State(Progress)
+
+        @rc.task(resumable=True)
+        async def run(self) -> None:
+            while self.state.done < 6:
+                await self.safe_point()
+                if (round := self.state.done + 1) not in on_disk:
+                    on_disk.add(round)
+                    self.log(round=round, loss=1 / round)
+                self.state.done = round
+            if not failed:
+                failed.append(self.id)
+                raise OSError("the export fails once")
+
+    app = rc.App(name="skips", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
+    history = rc.run_sync(rc.with_policy(app, "rerun", snapshot_every=snapshot_every, backoff_s=0.01), engine="sim")
+    assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 7)]

@@ -22,7 +22,7 @@ from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.seams import with_algorithm_objective
 from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.rounds.compression import UplinkState
-from rolecall.core.declarations import is_packaged_class
+from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.core.options import Configurable
 from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
@@ -165,7 +165,7 @@ def _assemble(build: Build) -> rc.App:
     plain = fedavg.assemble_variant(build, {"rule": rc.ElementSpec(WeightedMean, options={"weighting": "equal"})})
     for word in filter(build.get, ("transforms", "rule")):
         logger.warning(_ALTERED, word, "Remove it, or use fedprox")
-    if not is_packaged_class(build.role_class("aggregator")):
+    if has_own_hook(build.role_class("aggregator"), "merged", "aggregate"):
         logger.warning(_ALTERED, "aggregator", "Use fedprox for that")
     return with_algorithm_objective(build, plain, DynamicRegularizer, "alpha", extensions=[ConfirmingClient])
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from msgspec import structs
@@ -74,3 +76,22 @@ def test_a_peer_that_delays_early_stopping_is_named(builder, speed, caplog):
     if speed < 1:  # no round has been judged, so the first peer's own losses count
         accuracy = [(round, -value) for round, value in history.curve("accuracy", role="node1/*")]
         assert history.best_round == find_lowest(history.curve("loss", role="node1/*")) != find_lowest(accuracy)
+
+
+def test_a_main_metric_of_the_test_data_counts_the_rounds_before_a_slow_peer_is_tested():
+    data, options = [make_noisy(15, n) for n in range(4)], {"rounds": 200, "test_every": 5, "lr": 0.5, "seed": 1}
+    options |= {"devices": [1, 1, 1, 0.05], "early_stopping": 3, "main_metric": "loss"}
+    history = rc.run_sync(gossip.app(make_net, data, test=make_noisy(300, 9), **options), engine="sim")
+    judged = [round for round, score in history.curve("stopping_score") if np.isfinite(score)]
+    assert history.best_round == find_lowest(history.curve("loss", role="node1/*")) < min(judged)
+
+
+def test_a_role_may_have_its_own_helper_for_early_stopping():
+    class Loop(rc.Role):
+        @rc.service
+        async def run(self) -> None:
+            self.early_stopping = SimpleNamespace(criterion="val_mse")
+            self.log(round=1, loss=0.5)
+
+    app = rc.App(name="own", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
+    assert rc.run_sync(app, engine="sim").curve("loss") == [(1, 0.5)]

@@ -96,16 +96,22 @@ def test_a_layer_in_a_field_of_an_objective_is_not_trained_in_silence(is_frozen,
         head: nn.Module
 
         def penalty(self, net, inputs, outputs, context):
+            self.last = net[-1]
             return cross_entropy(self.head(outputs), context.targets)
 
-    run(objective=Auxiliary(nn.Linear(10, 10).requires_grad_(not is_frozen)))
-    assert caplog.text.count("Auxiliary.head gets gradients") == (not is_frozen)
+    head = nn.Linear(10, 10)
+    head(torch.ones(10)).sum().backward()  # as a teacher that was trained in this process
+    run(objective=Auxiliary(head.requires_grad_(not is_frozen)))
+    assert caplog.text.count("Auxiliary.head gets gradients") == caplog.text.count("gets gradients") == (not is_frozen)
 
 
 @pytest.mark.parametrize(("builder", "text"), [(qfedavg, "already merged"), (feddyn, "aggregator= alters")])
 @pytest.mark.parametrize("is_own", [False, True])
 def test_an_aggregator_that_cannot_filter_updates_gets_a_warning(builder, text, is_own, caplog):
-    run(builder, aggregator=override(fedavg.Aggregator, "merged", rebuild) if is_own else fedavg.Aggregator)
+    run(
+        builder,
+        aggregator=override(fedavg.Aggregator, "merged", rebuild) if is_own else type("Own", (fedavg.Aggregator,), {}),
+    )
     assert (text in caplog.text) == is_own
 
 

@@ -224,7 +224,7 @@ class PeerEarlyStopper(_Stopper, Replica):
         self._skipped_verdicts += 1
         if self._skipped_verdicts == self.early_stopping.patience + 1 and self._judge_id == self.id:
             text = "early stopping still waits for the first test of %s, and counts no round before it. %s."
-            self.logger.warning(text, list_some(untested), "Lower test_every")
+            self.logger.warning(text, list_some(untested), "Test more often if you can, or leave that node out")
 
 
 def _mean_values(tests: list[dict[str, float]]) -> dict[str, float]:

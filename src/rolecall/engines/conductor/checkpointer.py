@@ -16,7 +16,7 @@ from rolecall.app.structure import calls
 from rolecall.core.errors import NodeLost, RolecallError, list_some
 from rolecall.core.ids import RoleId
 from rolecall.core.records import Audited, Metric, Record
-from rolecall.core.scores import STOPPING_SCORE, list_candidates, score_of
+from rolecall.core.scores import STOPPING_SCORE, list_candidates, ranks_by_stopping, score_of
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.attendance import can_catch_up
 from rolecall.engines.conductor.final_states import CallAll, collect_best, whole_best
@@ -104,7 +104,7 @@ class Checkpointer:
         """Whether a cluster may end the hosts together with this process, and then resume the run."""
         self._most_failures = 0
         named, rule = read_main_metric(run.app), find_stopping_rule(run.deployed)
-        self._metric = None if rule is not None and rule.criterion == str(named) else named
+        self._metric = None if rule is not None and ranks_by_stopping(named, rule.criterion) else named
         self._rule = rule if self._metric is None else None
         self._criterion: str | None = None if self._rule is None else self._rule.criterion
         if self._metric is not None:

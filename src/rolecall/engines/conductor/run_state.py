@@ -434,6 +434,8 @@ class RunState:
         Where the run ends with the last of them, it fails if `RunOutcome` finds that it has no result.
         """
         self.routines -= 1
+        if returned is not None:
+            self.repeats.finish(returned)
         if returned is not None and not (returned in self.roles and self.roles[returned].role_class._is_auxiliary):  # pyright: ignore[reportPrivateUsage]
             self.outcome.returned.add(returned)
             self.any_returned.set()

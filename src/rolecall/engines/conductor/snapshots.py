@@ -306,7 +306,8 @@ class SnapshotKeeper:
             for other, error in failures.items():
                 if not isinstance(error, RoleLost):
                     self._run.log("warning", other, f"its roles could not be rolled back: {error}")
-        independent = self._places.mains.keys() | (self._started.keys() - {role})  # their own routines go on
+        busy = {RoleId(call.role) for call in self._calls if self._goes_on(call.call)} - {role}
+        independent = self._places.mains.keys() | busy.difference(self._list_related(role, busy))
         rewound = [each for each in self._run.repeats.roles if each not in independent]
         self._run.repeats.restart(role, followers, rewound, is_at_safe_point=routine in self._rounds)
         if self._checkpointer is not None:

@@ -10,7 +10,7 @@ import msgspec
 
 from rolecall.core.ids import RoleId
 from rolecall.core.records import MetricValue
-from rolecall.core.scores import STOPPING_SCORE, MainMetric, rank_metric, scored_metric
+from rolecall.core.scores import STOPPING_SCORE, MainMetric, rank_metric, ranks_by_stopping, scored_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.models import HeldModel, memory_of, params_of, round_of
 from rolecall.runtime.hosting.role_host import RoleInstance
@@ -107,12 +107,12 @@ class BestModels:
         self._pending[role] = _Pending(tested, instance, model, round_of(state))
 
     def _score(self, instance: RoleInstance, values: Mapping[str, MetricValue]) -> tuple[str, float] | None:
-        """Return what ranks a round; if early stopping monitors the main metric, its score, which covers all peers."""
+        """Return what ranks a round; until early stopping has judged one, the role's own value of what it monitors."""
         criterion = getattr(vars(instance.role).get("early_stopping"), "criterion", None)
-        monitored = MainMetric.parse(criterion) if criterion and isinstance(criterion, str) else None
-        if STOPPING_SCORE in values and self._metric in (None, monitored):
+        if STOPPING_SCORE in values and ranks_by_stopping(self._metric, criterion):
             return scored_metric(values)
-        return scored_metric(values, self._metric or monitored)
+        is_monitored = self._metric is None and isinstance(criterion, str) and criterion.startswith(("min ", "max "))
+        return scored_metric(values, MainMetric.parse(criterion) if is_monitored else self._metric)
 
     def _keeps_model(self, instance: RoleInstance) -> bool:
         return instance.id in self._named or not (self._only_named or _has_earlier_peers(instance))

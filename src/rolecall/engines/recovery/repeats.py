@@ -41,22 +41,27 @@ class _Attempt:
 
     leader: RoleId
     is_at_safe_point: bool
+    has_returned: bool = False
+    has_stopped_early: bool = False
     first_place: int | None = None
     repeated: dict[RoleId, _Logged] = field(default_factory=dict[RoleId, _Logged])
     new_rounds: dict[RoleId, int] = field(default_factory=dict[RoleId, int])
 
     def note(self, logged: _Logged, *, is_new: bool) -> None:
-        role = logged.metric.role
+        role, is_stop = logged.metric.role, "stopped_early" in logged.metric.values
+        self.has_stopped_early |= is_stop
         if not is_new:
             self.repeated[role] = logged
             if role == self.leader and self.first_place is None:
                 self.first_place = logged.place
-        elif "stopped_early" not in logged.metric.values:  # a budget may end it before its first round
+        elif not is_stop:  # a budget may end it before its first round
             self.new_rounds[role] = max(logged.round, self.new_rounds.get(role, logged.round))
 
     def is_before(self, logged: _Logged) -> bool:
         """Return whether this attempt has yet to reach a metric of an earlier one, and so has not skipped it."""
         role, leader = logged.metric.role, self.leader
+        if self.has_returned and not self.has_stopped_early:
+            return False
         if not self.repeated and (leader in self.new_rounds or not self.is_at_safe_point):
             return False  # nothing shows that it takes the same way again
         own, led = self.repeated.get(role), self.repeated.get(leader)
@@ -123,6 +128,11 @@ class RepeatedMetrics:
         """Note that these roles will not repeat what they have logged so far."""
         for role in roles:
             self._recent.pop(role, None)
+
+    def finish(self, role: RoleId) -> None:
+        """Note that a role's routine has returned; unless it stopped early, it skipped what it has not repeated."""
+        if (attempt := self._attempts.get(role)) is not None and attempt.leader == role:
+            attempt.has_returned = True
 
     def restart(
         self, leader: RoleId, followers: Iterable[RoleId], rewound: Iterable[RoleId], *, is_at_safe_point: bool

@@ -125,7 +125,7 @@ class Minimization:
             for key in table.keys() - earlier:
                 del table[key]
         for objective in self.penalizing:
-            _warn_of_untrained_fields(objective)
+            _warn_of_untrained_fields(objective, self._net)
 
     def add_penalties(self, loss: torch.Tensor, inputs: Any, outputs: Any, targets: Any, share: float) -> torch.Tensor:
         """Return the loss of a batch plus `share` times each penalty."""
@@ -164,12 +164,15 @@ class Minimization:
             self._proximal.adjust_gradients(_densify(held), self.context)
 
 
-def _warn_of_untrained_fields(objective: Objective) -> None:
+def _warn_of_untrained_fields(objective: Objective, net: nn.Module) -> None:
     for name, value in list(vars(objective).items()):
         held = value.parameters() if isinstance(value, nn.Module) else [value]
-        if any(isinstance(each, nn.Parameter) and each.grad is not None for each in held):
+        found = {each for each in held if isinstance(each, nn.Parameter) and each.requires_grad}
+        if found and any(each.grad is not None for each in found.difference(net.parameters())):
             cure = "To train it, make it a part of the model; else freeze it with requires_grad_(False)"
-            warn_once(f"{type(objective).__name__}.{name} gets gradients, but is neither trained nor sent. {cure}.")
+            warn_once(
+                f"{type(objective).__name__}.{name} gets gradients, but rolecall neither trains nor sends it. {cure}."
+            )
 
 
 def warn_of_short_training(objective: AnyObjective | None, steps: int) -> None:
