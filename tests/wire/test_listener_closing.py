@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
+import ssl
+import warnings
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -29,3 +32,24 @@ def test_a_connection_that_arrives_as_it_closes_is_ended(iterations):
         with suppress(ConnectionResetError):
             while client.recv(4096):  # it times out if the connection is still open
                 pass
+
+
+@pytest.mark.every_loop
+@pytest.mark.parametrize("iterations", range(6))
+async def test_a_tls_connection_that_arrives_as_it_closes_is_closed_without_the_collector(iterations):
+    trust = SimpleNamespace(context=lambda listens: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+    listener = Listener(lambda connection: asyncio.sleep(0), tls=trust, connections=10, handshake_s=5)
+    host, _, port = (await listener.start("127.0.0.1", 0)).rpartition(":")
+    await asyncio.sleep(0)
+    with socket.socket() as client, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", ResourceWarning)
+        client.connect((host, int(port)))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await listener.close()
+        await asyncio.sleep(0.01)
+        gc.collect()
+        client.setblocking(False)
+        with suppress(ConnectionResetError):
+            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 4096), 5) == b""
+    assert [str(each.message) for each in caught] == []

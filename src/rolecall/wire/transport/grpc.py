@@ -185,6 +185,7 @@ class Listener:
         self._patience = handshake_s if isinstance(handshake_s, Patience) else Patience(handshake_s)
         self._plain: asyncio.Server | None = None
         self._socket: socket.socket | None = None
+        self._accepting: asyncio.Task[None] | None = None
         self._protocols: dict[TunedProtocol, asyncio.TimerHandle | None] = {}
         self._certified: dict[TunedProtocol, PeerCertificate] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -197,7 +198,7 @@ class Listener:
             name = self._plain.sockets[0].getsockname()
         else:
             self._socket = await _listening(host, port)
-            self._spawn(self._accept(self._socket, self._tls))
+            self._accepting = self._spawn(self._accept(self._socket, self._tls))
             name = self._socket.getsockname()
         keep_from_children(self)
         return format_address(*name[:2])
@@ -218,6 +219,9 @@ class Listener:
                 await _finish_accepting(self._plain)
             finally:
                 self._plain.close()
+        if self._accepting is not None:  # first, so that every handshake has begun, and closes its socket if cancelled
+            self._accepting.cancel()
+            await asyncio.gather(self._accepting, return_exceptions=True)
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -258,10 +262,13 @@ class Listener:
                     protocol.connection.transport.abort()
 
     async def _accept(self, listening: socket.socket, tls: Trust) -> None:
-        loop = asyncio.get_running_loop()
         while True:
+            await _wait_readable(listening)  # a cancelled `sock_accept` may drop a connection without closing it
             try:
-                connection, address = await loop.sock_accept(listening)
+                connection, address = listening.accept()
+                connection.setblocking(False)
+            except (BlockingIOError, InterruptedError):
+                continue
             except OSError as error:
                 logger.error("no connection could be accepted: %s", error)
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
@@ -270,7 +277,7 @@ class Listener:
             if self._too_many(remote):
                 connection.close()
             else:
-                self._spawn(self._secure(connection, remote, tls.context(listens=True)))
+                _ = self._spawn(self._secure(connection, remote, tls.context(listens=True)))
 
     async def _secure(self, connection: socket.socket, remote: str, tls: ssl.SSLContext) -> None:
         clock = asyncio.get_running_loop().time
@@ -293,10 +300,11 @@ class Listener:
             if not is_probe:
                 self.on_refused(remote, f"TLS: {_tls_reason(error)}")
 
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+    def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     # -------------------------------------------------------------------------------------------- connections
 
@@ -348,6 +356,15 @@ async def _finish_accepting(server: asyncio.Server) -> None:
             loop.remove_reader(each.fileno())
         for _ in range(2):  # one iteration creates the transport, and the next calls `connection_made`
             await asyncio.sleep(0)
+
+
+async def _wait_readable(listening: socket.socket) -> None:
+    loop, readable, descriptor = asyncio.get_running_loop(), asyncio.Event(), listening.fileno()
+    loop.add_reader(descriptor, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(descriptor)
 
 
 async def _listening(host: str, port: int) -> socket.socket:
