@@ -122,6 +122,13 @@ class Progress(msgspec.Struct):
     done: int = 0
 
 
+def build_loop_with_worker(loop, worker, *more_calls):
+    loop.__annotations__["worker"] = worker  # a local class cannot be named in text
+    roles = {"a": {"job": rc.RoleSpec(loop)}, "b": {"worker": rc.RoleSpec(worker)}}
+    nodes, related = dict.fromkeys("ab", rc.NodeSpec()), {"a/job": {"worker": "b/worker"}}
+    return rc.App(name="loop", nodes=nodes, roles=roles, start=["a/job.run", *more_calls], relationships=related)
+
+
 def test_a_restart_drops_no_rounds_of_a_worker_that_does_not_redo_them():
     evaluated, failed = set(), []
 
@@ -146,10 +153,7 @@ def test_a_restart_drops_no_rounds_of_a_worker_that_does_not_redo_them():
                 await self.worker.evaluate(self.state.done + 1)
                 self.state.done += 1
 
-    Loop.__annotations__["worker"] = Worker  # a local class cannot be named in text
-    roles = {"a": {"job": rc.RoleSpec(Loop)}, "b": {"worker": rc.RoleSpec(Worker)}}
-    nodes, related = dict.fromkeys("ab", rc.NodeSpec()), {"a/job": {"worker": "b/worker"}}
-    app = rc.App(name="skips", nodes=nodes, roles=roles, start="a/job.run", relationships=related)
+    app = build_loop_with_worker(Loop, Worker)
     history = rc.run_sync(rc.with_policy(app, "rerun", snapshot_every=3, backoff_s=0.01), engine="sim")
     assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 9)]
 
@@ -317,10 +321,7 @@ def test_a_stop_drops_the_abandoned_rounds_of_a_worker_whose_caller_logs_nothing
                     stop.set()
                     await anyio.sleep(0.3)  # the event is polled
 
-    Loop.__annotations__["worker"] = Worker  # a local class cannot be named in text
-    roles = {"a": {"job": rc.RoleSpec(Loop)}, "b": {"worker": rc.RoleSpec(Worker)}}
-    nodes, related = dict.fromkeys("ab", rc.NodeSpec()), {"a/job": {"worker": "b/worker"}}
-    app = rc.App(name="silent", nodes=nodes, roles=roles, start="a/job.run", relationships=related)
+    app = build_loop_with_worker(Loop, Worker)
     app = rc.with_policy(app, "rerun", snapshot_every=100, backoff_s=0.01)
     options = {"checkpoints": tmp_path, "checkpoint_every": 100}
     assert rc.run_sync(app, stop=stop, **options).curve("loss") == [(1, 1), (2, 0.5)]
@@ -388,10 +389,7 @@ def test_a_worker_with_a_start_call_of_its_own_has_its_repeated_rounds_once(prep
                     raise RuntimeError("once")
                 self.state.done += 1
 
-    Loop.__annotations__["worker"] = Worker  # a local class cannot be named in text
-    roles = {"a": {"job": rc.RoleSpec(Loop)}, "b": {"worker": rc.RoleSpec(Worker)}}
-    nodes, related = dict.fromkeys("ab", rc.NodeSpec()), {"a/job": {"worker": "b/worker"}}
-    app = rc.App(name="two", nodes=nodes, roles=roles, start=["a/job.run", "b/worker.prepare"], relationships=related)
+    app = build_loop_with_worker(Loop, Worker, "b/worker.prepare")
     history = rc.run_sync(rc.with_policy(app, "rerun", "a/*", snapshot_every=3, backoff_s=0.01), engine="sim")
     assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 7)]
 

@@ -20,12 +20,12 @@ _LASTING: Final = ("left_out", *EPSILON_METRICS)
 
 @dataclass(slots=True)
 class _Logged:
-    """A metric with its round and its place in the order of logging; one that `stays` counts without being repeated."""
+    """A metric with its round and its place in the order of logging; one that a restart has skipped still counts."""
 
     metric: Metric
     round: int
     place: int
-    stays: bool
+    is_skipped: bool = False
 
 
 @dataclass
@@ -99,9 +99,10 @@ class RepeatedMetrics:
             return metric
         if (expected := self._expected.get(metric.role)) and (waiting := expected.get(repeat_key(metric))):
             logged = waiting.pop()
+            logged.is_skipped = False
         else:
-            logged = _Logged(metric, round, next(self._places), stays=False)
-        first, logged.stays = logged.metric, not metric.values.keys().isdisjoint(_LASTING)
+            logged = _Logged(metric, round, next(self._places))
+        first = logged.metric
         self._recent[metric.role].append(logged)
         if (attempt := self._attempts.get(metric.role)) is not None:
             attempt.note(logged, is_new=first is metric)
@@ -117,8 +118,13 @@ class RepeatedMetrics:
 
         A role that is still repeating rounds has abandoned its later ones.
         """
-        undecided = (each for each in self._list_expected(self._attempts) if not each.stays)
-        abandoned = {id(each.metric) for each in undecided if self._attempts[each.metric.role].is_before(each)}
+        abandoned = {
+            id(each.metric)
+            for each in self._list_expected(self._attempts)
+            if not each.is_skipped
+            and each.metric.values.keys().isdisjoint(_LASTING)
+            and self._attempts[each.metric.role].is_before(each)
+        }
         order = [index for index, metric in enumerate(metrics) if id(metric) not in abandoned]
         order.sort(key=lambda index: metrics[index].time_s)
         counts = [sent_bytes[index] for index in order] if len(sent_bytes) == len(metrics) else []
@@ -145,7 +151,7 @@ class RepeatedMetrics:
         for logged in self._list_expected(attempts):
             before = self._attempts.get(logged.metric.role)
             if before is None or ((before.repeated or before.new_rounds) and not before.is_before(logged)):
-                logged.stays = True  # an earlier attempt has skipped it
+                logged.is_skipped = True
         self._attempts |= attempts
         for role in rewound:
             if role not in attempts:
