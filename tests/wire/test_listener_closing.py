@@ -7,7 +7,7 @@ import gc
 import socket
 import ssl
 import warnings
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -53,3 +53,20 @@ async def test_a_tls_connection_that_arrives_as_it_closes_is_closed_without_the_
         with suppress(ConnectionResetError):
             assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 4096), 5) == b""
     assert [str(each.message) for each in caught] == []
+
+
+@pytest.mark.every_loop
+async def test_waiting_tls_connections_are_accepted_together():
+    accepted, context = [], ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trust = SimpleNamespace(context=lambda listens: accepted.append(listens) or context)
+    listener = Listener(lambda connection: asyncio.sleep(0), tls=trust, connections=50, handshake_s=5)
+    host, _, port = (await listener.start("127.0.0.1", 0)).rpartition(":")
+    await asyncio.sleep(0)
+    with ExitStack() as stack:
+        for _ in range(20):
+            stack.enter_context(socket.create_connection((host, int(port))))
+        while not accepted:
+            await asyncio.sleep(0)
+        count = len(accepted)
+        await listener.close()
+    assert count == 20

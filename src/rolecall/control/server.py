@@ -24,7 +24,7 @@ from rolecall.core.records import LogLine
 from rolecall.engines.handle import REMOTE_CONTROL, Credentials
 from rolecall.runtime.hosting.event_loop import is_virtual_time
 from rolecall.wire.transport.identity import new_secret
-from rolecall.wire.transport.sockets import format_address, keep_from_children
+from rolecall.wire.transport.sockets import accept_connection, format_address, keep_from_children
 
 if TYPE_CHECKING:
     from grpclib.events import RecvRequest
@@ -106,14 +106,16 @@ class ControlServer:
                 on_entry(entry)
 
     async def _accept(self, listening: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
         while True:
             try:
-                connection, _ = await loop.sock_accept(listening)
-                connection.setblocking(False)
+                connection, _ = await accept_connection(listening)
                 if self._listener is None:
-                    await asyncio.to_thread(_load)
-                    self._listener = self._make_listener()
+                    try:
+                        await asyncio.to_thread(_load)
+                        self._listener = self._make_listener()
+                    except BaseException:
+                        connection.close()
+                        raise
                 await self._listener.take(connection)
             except OSError as error:
                 logger.warning("control server: no connection could be accepted: %s", error)

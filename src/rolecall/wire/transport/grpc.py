@@ -37,7 +37,7 @@ from rolecall.wire.transport.health import EncodedMessage, HealthService, receiv
 from rolecall.wire.transport.identity import LinkRefused, NothingSent, PeerCertificate, telling
 from rolecall.wire.transport.patience import Patience
 from rolecall.wire.transport.proxy import find_proxy
-from rolecall.wire.transport.sockets import format_address, keep_from_children
+from rolecall.wire.transport.sockets import accept_connection, format_address, keep_from_children
 
 CONNECT: Final = "/rolecall.v1.Link/Connect"
 _REVOKE: Final = "/rolecall.v1.Link/Revoke"
@@ -210,7 +210,12 @@ class Listener:
 
     async def take(self, connection: socket.socket) -> None:
         """Serve a connection that was accepted elsewhere, in plain text."""
-        await asyncio.get_running_loop().connect_accepted_socket(self._protocol, connection)
+        connecting = asyncio.create_task(asyncio.get_running_loop().connect_accepted_socket(self._protocol, connection))
+        try:
+            await asyncio.shield(connecting)  # if it were cancelled, uvloop would never tell the protocol of the end
+        except asyncio.CancelledError:
+            await asyncio.gather(connecting, return_exceptions=True)
+            raise
 
     async def close(self) -> None:
         """Listen no more, and end all connections."""
@@ -263,12 +268,8 @@ class Listener:
 
     async def _accept(self, listening: socket.socket, tls: Trust) -> None:
         while True:
-            await _wait_readable(listening)  # a cancelled `sock_accept` may drop a connection without closing it
             try:
-                connection, address = listening.accept()
-                connection.setblocking(False)
-            except (BlockingIOError, InterruptedError):
-                continue
+                connection, address = await accept_connection(listening)
             except OSError as error:
                 logger.error("no connection could be accepted: %s", error)
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
@@ -356,15 +357,6 @@ async def _finish_accepting(server: asyncio.Server) -> None:
             loop.remove_reader(each.fileno())
         for _ in range(2):  # one iteration creates the transport, and the next calls `connection_made`
             await asyncio.sleep(0)
-
-
-async def _wait_readable(listening: socket.socket) -> None:
-    loop, readable, descriptor = asyncio.get_running_loop(), asyncio.Event(), listening.fileno()
-    loop.add_reader(descriptor, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(descriptor)
 
 
 async def _listening(host: str, port: int) -> socket.socket:

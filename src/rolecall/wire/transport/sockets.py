@@ -7,6 +7,7 @@ the number to another file. The event loop is not told, since parent and child s
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import ipaddress
 import os
@@ -14,7 +15,7 @@ import socket
 import ssl
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 from rolecall.core.errors import ConfigError
@@ -52,6 +53,25 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host.partition("%")[0]).is_loopback
     except ValueError:
         return False
+
+
+async def accept_connection(listening: socket.socket) -> tuple[socket.socket, Any]:
+    """Return the next connection, non-blocking, and its address. Unlike `sock_accept`, it loses none if cancelled."""
+    loop, descriptor = asyncio.get_running_loop(), listening.fileno()
+    while True:
+        with suppress(BlockingIOError, InterruptedError):
+            connection, address = listening.accept()
+            connection.setblocking(False)
+            return connection, address
+        readable = asyncio.Event()
+        try:
+            loop.add_reader(descriptor, readable.set)
+        except NotImplementedError:  # the event loop of Windows
+            return await loop.sock_accept(listening)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(descriptor)
 
 
 def describe_os_error(error: OSError) -> str:
