@@ -65,7 +65,7 @@ async def test_waiting_tls_connections_are_accepted_together():
     with ExitStack() as stack:
         for _ in range(20):
             stack.enter_context(socket.create_connection((host, int(port))))
-        while not accepted:
+        for _ in range(5):  # fewer iterations than connections
             await asyncio.sleep(0)
         count = len(accepted)
         await listener.close()

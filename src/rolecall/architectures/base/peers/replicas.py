@@ -159,13 +159,17 @@ class Replica(RoundHooks, Worker):
             self.state.params = self.model.parameters()
         return self.state.params
 
+    def _begin_work(self) -> None:
+        self._has_trained |= self.transforms_each_call
+        self.since_s = anyio.current_time() if self.since_s is None else self.since_s
+
     async def gradient(self, params: Tensors, step: int, data: Dataset | None = None) -> Gradient:
         """Return the mean gradient at `params` of the batch with index `step`, from `data` or the node's own data.
 
         Local steps do not call this method; an objective changes their gradients.
         """
         data = self.data if data is None else data
-        self._has_trained |= self.transforms_each_call
+        self._begin_work()
         with self.busy():
             found = await compute_gradient(
                 self, self.model, params, data, step=step, **self._batch_settings(data, self.state.round)
@@ -220,7 +224,7 @@ class Replica(RoundHooks, Worker):
 
     async def _run_training(self, params: Tensors, round: int, data: Dataset, **extent: Any) -> Tensors:
         kept: dict[str, Any] = {"keep_optimizer": self.local_training.keep_optimizer, "memory": self.state.memory}
-        self._has_trained |= self.transforms_each_call
+        self._begin_work()
         with self.busy():
             found = await train_locally(
                 self, self.model, params, data, **self._batch_settings(data, round), **kept, **extent

@@ -33,10 +33,12 @@ class GradientMean:
         self._held: list[tuple[Tensors, float]] = []  # up to two need no sum, which is as large as they are
         self._sum: RunningMean | None = None
         self._buffers = RunningMean()
+        self.has_weight = False
 
     def add(self, values: Tensors, buffers: Tensors, weight: float) -> None:
         """Add a gradient, and the running statistics that came with it."""
         self._buffers.add(buffers, weight)
+        self.has_weight |= bool(weight)
         self._held.append((values, weight))
         if self._sum is not None or len(self._held) > 2:
             self._sum = self._sum or RunningMean()
@@ -95,6 +97,10 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
 
     async def finish_round(self) -> None:
         await self._step_if_due()
+        await self._collect_model()
+
+    async def _collect_model(self) -> None:
+        """Make `params` the current model, if other roles make the steps."""
 
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         await self._step_if_due()
@@ -121,7 +127,7 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
     async def _combine_gradients(self) -> tuple[Tensors, Tensors] | None:
         """Return the gradient and the statistics for the next step, or None to skip it."""
         mean, self._mean = self._mean, GradientMean()
-        return await merging(self, self.params, mean.result)
+        return await merging(self, self.params, mean.result) if mean.has_weight else None
 
     async def _step(self, lr: float, staleness: int, scale: float) -> None:
         samples, self._samples, round = self._samples, 0, self.state.round + 1

@@ -27,7 +27,7 @@ class Push(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         values: a gradient, a model or the change of one, with the model's names and shapes; empty to send no tensors.
         buffers: with a gradient or a change, the running statistics after training, as absolute values.
-        samples: the sample count, as in `Update`: the dataset size with epochs, otherwise the samples processed.
+        samples: the sample count, as in `Update`: the dataset size after training, the batch size with a gradient.
         loss, metrics: the means over the samples.
         seconds: how long the job took on the worker. The worker sets this and the following fields.
         version: the version of the model that the worker pulled last.
@@ -49,7 +49,7 @@ class Push(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class ServerLink(CodecRole):
     """Base of the roles at either end of the link between a parameter server and a worker."""
 
-    _offered: tuple[int, PulledModel] | None = None
+    _offered: tuple[int, Tensors, PulledModel] | None = None
 
     @property
     def _encodes_model_pushes(self) -> bool:
@@ -60,9 +60,9 @@ class ServerLink(CodecRole):
         """Return a version of the model as it is sent; it is encoded once for all workers."""
         if self.download_codec is None:
             return PulledModel(params)
-        if self._offered is None or self._offered[0] != version:
-            self._offered = version, PulledModel(encoded=await self._encode_download(params, version))
-        return self._offered[1]
+        if self._offered is None or self._offered[0] != version or self._offered[1] is not params:
+            self._offered = version, params, PulledModel(encoded=await self._encode_download(params, version))
+        return self._offered[2]
 
     async def _accept_model(self, pulled: PulledModel) -> Tensors:
         if pulled.encoded is None:

@@ -191,6 +191,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
                 except (Exception, Parked) as error:  # the task group would wrap it
                     ended = error
                 self._tasks.cancel_scope.cancel()
+            while ended is None and self._arrivals.statistics().current_buffer_used:  # no round will read them
+                ended = arrival if isinstance(arrival := self._arrivals.receive_nowait(), Exception) else None
         if ended is not None:
             raise ended
 
@@ -206,8 +208,6 @@ class ParameterServer(RoundCoordinator, ServerLink):
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Serve the workers until the round is over, and test the model."""
-        if params is not self.state.params:  # the first round, or an extension has changed the model
-            self._offered = None
         self.state.params = params
         version, self._has_skipped_step = self.version, False
         await self._begin_round()

@@ -81,7 +81,11 @@ class ParameterShard(ServerLink):
         self._tensors = tensors
         self._mean = GradientMean()
         self._reserved.clear()
-        self._offered = None
+
+    @rc.service
+    async def _replace_tensors(self, tensors: Tensors) -> None:
+        self._require_loaded()
+        self._tensors = tensors
 
     @rc.service
     async def read(self) -> Tensors:
@@ -188,6 +192,7 @@ class ShardCoordinator(rc.Extension, GradientServer):
             self.logger.warning(text, len(self.params), len(names))
         parts = await merging(self, self.params, split_tensors, self.params, names)
         await self._all_shards.call_each(lambda shard: ParameterShard.load.bind(parts[shard]))
+        self._shared, self._has_stepped = self.params, False  # the model that the shards had last, and if it is old
 
     @rc.task(resumable=True)
     async def run(self) -> None:
@@ -240,15 +245,34 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await super().after_job()
 
     async def finish_round(self) -> None:
+        self._has_collected = False
         await super().finish_round()
+        if not self._has_collected:
+            await self._collect_model()
+
+    async def _collect_model(self) -> None:
+        await self._share_changes()
         parts = await self._all_shards.call(ParameterShard.read)
         self.state.params = await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
+        self._shared, self._has_collected, self._has_stepped = self.params, True, False
+
+    async def _share_changes(self) -> None:
+        """Give the shards a model that an override has changed."""
+        if self.params is self._shared:
+            return
+        if self._has_stepped:
+            text = "with shards, `params` lacks the steps of the current round, so `set_model` discards them. %s."
+            warn_once(self, None, text, "Change the model in `finish_round`, after super()")
+        parts = await merging(self, self.params, split_tensors, self.params, self._names)
+        await self._all_shards.call_each(lambda shard: ParameterShard._replace_tensors.bind(parts[shard]))  # pyright: ignore[reportPrivateUsage]
+        self._shared, self._has_stepped = self.params, False
 
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         whole = self._needs_whole_gradients()
         await super()._send_jobs({who: structs.replace(job, bypasses_shards=whole) for who, job in jobs.items()})
 
     async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> None:
+        await self._share_changes()
         clocks = {worker: self.clocks[worker] for worker in jobs}
         await self._all_shards.call(ParameterShard.reserve, clocks, self.version)
 
@@ -259,6 +283,8 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await self._all_shards.call(ParameterShard.add, worker, self.weigh(update))
 
     async def _step(self, lr: float, staleness: int, scale: float) -> None:
+        await self._share_changes()
+        self._has_stepped = True
         if self._needs_whole_gradients():
             return await super()._step(lr, staleness, scale)
         await self._all_shards.call(ParameterShard.step, *await self._list_step_arguments(lr, staleness, scale))

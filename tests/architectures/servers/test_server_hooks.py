@@ -1,0 +1,101 @@
+"""What a server's own hooks do to its model holds with shards and codecs too."""
+
+from __future__ import annotations
+
+import anyio
+import numpy as np
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import dpsgd, fedbuff, ps, ssp
+from rolecall.learn import LogisticRegression
+
+
+def prune(params):
+    return params.like(np.where(np.abs(params.flat) < 0.02, 0, params.flat))
+
+
+class BeforeRound(ssp.StaleSynchronousServer):
+    async def round(self, round, params):
+        return await super().round(round, prune(params))
+
+
+class AfterRound(ssp.StaleSynchronousServer):
+    async def round(self, round, params):
+        return prune(await super().round(round, params))
+
+
+class BeforeTest(ssp.StaleSynchronousServer):
+    async def finish_round(self):
+        await super().finish_round()
+        self.set_model(prune(self.params))
+
+
+def run(builder, rounds=6, engine="sim", **options):
+    return rc.run_sync(
+        builder.app(LogisticRegression, "digits", clients=3, rounds=rounds, seed=1, **options), engine=engine
+    )
+
+
+@pytest.mark.parametrize("download", [None, "lossless"])
+@pytest.mark.parametrize("server", [BeforeRound, AfterRound, BeforeTest])
+def test_a_change_of_the_model_reaches_the_shards(server, download, caplog):
+    one, two = (run(ps, coordinator=server, shards=shards, download=download) for shards in (1, 2))
+    assert two.final == one.final != run(ps).final
+    assert two.curve("loss") == one.curve("loss") and "set_model" not in caplog.text
+
+
+def test_a_change_of_an_outdated_model_gets_a_warning(caplog):
+    class AfterJob(ssp.StaleSynchronousServer):
+        async def after_job(self):
+            await super().after_job()
+            self.set_model(prune(self.params))
+
+    run(ssp, coordinator=AfterJob, shards=2)
+    assert caplog.text.count("`set_model` discards") == 1
+
+
+def test_workers_download_a_model_that_has_changed_without_a_step():
+    class Halving(fedbuff.FedBuffServer):
+        async def round(self, round, params):
+            return await super().round(round, params) * 0.5
+
+    plain, coded = (run(fedbuff, 8, buffer_size=7, coordinator=Halving, download=each) for each in (None, "lossless"))
+    assert coded.final == plain.final
+
+
+@pytest.mark.parametrize("failing", [2, 3])
+def test_an_error_in_the_background_ends_the_run_in_any_round(failing):
+    class Exporting(ssp.StaleSynchronousServer):
+        async def export(self, round):
+            if round == failing:
+                raise OSError("disk full")
+
+        async def finish_round(self):
+            await super().finish_round()
+            self.run_in_background(self.export, self.state.round + 1)
+
+    with pytest.raises(rc.errors.RolecallError, match="disk full"):
+        run(ps, 3, coordinator=Exporting)
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_step_whose_gradients_all_weigh_nothing_is_skipped(shards):
+    class Ignoring(ssp.StaleSynchronousServer):
+        def weigh(self, update):
+            return float(self.state.round < 2)
+
+    assert run(ps, 4, coordinator=Ignoring, shards=shards).final == run(ps, 2).final
+
+
+def test_a_peers_first_report_has_the_time_of_its_work():
+    seconds = []
+
+    class Timed(dpsgd.DPSGDNode):
+        async def report(self, round, samples, loss, began_s, metrics=None):
+            if self.id.home == "node1":
+                seconds.append(anyio.current_time() - began_s)
+            await super().report(round, samples, loss, began_s, metrics)
+
+    run(dpsgd, 30, devices="edge", trainer=Timed)
+    assert seconds[0] == pytest.approx(seconds[1], rel=0.2)
