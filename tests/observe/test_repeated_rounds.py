@@ -187,7 +187,8 @@ def test_a_stop_drops_the_abandoned_rounds_of_a_second_phase(snapshot_every, rep
     assert [(m.values["phase"], m.values["round"]) for m in resumed.metrics if "phase" in m.values] == plan
 
 
-def test_the_restart_of_one_start_call_keeps_the_metrics_of_another():
+@pytest.mark.parametrize("is_watching", [False, True])
+def test_the_restart_of_one_start_call_keeps_the_metrics_of_another(is_watching):
     failed = []
 
     class Steady(rc.Role):
@@ -207,8 +208,12 @@ def test_the_restart_of_one_start_call_keeps_the_metrics_of_another():
                 failed.append(self.id)
                 raise RuntimeError("once")
 
-    roles = {"a": {"job": rc.RoleSpec(Steady)}, "b": {"job": rc.RoleSpec(Flaky)}}
-    app = rc.App(name="two", nodes=dict.fromkeys("ab", rc.NodeSpec()), roles=roles, start=["a/job.run", "b/job.run"])
+    class Watching(Flaky):
+        watched: rc.Role = rc.one()
+
+    roles = {"a": {"job": rc.RoleSpec(Steady)}, "b": {"job": rc.RoleSpec(Watching if is_watching else Flaky)}}
+    nodes, related = dict.fromkeys("ab", rc.NodeSpec()), {"b/job": {"watched": "a/job"}} if is_watching else {}
+    app = rc.App(name="two", nodes=nodes, roles=roles, start=["a/job.run", "b/job.run"], relationships=related)
     history = rc.run_sync(rc.with_policy(app, "rerun", "b/*", backoff_s=0.01), engine="sim")
     assert [loss for _, loss in history.curve("loss")] == [61, 62, 63, 64, 65, 66, 21, 22]
     assert history.curve("attempt") == [(1, 1)]
@@ -416,3 +421,24 @@ def test_a_routine_that_returns_without_logging_again_keeps_its_rounds(snapshot_
     app = rc.App(name="skips", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
     history = rc.run_sync(rc.with_policy(app, "rerun", snapshot_every=snapshot_every, backoff_s=0.01), engine="sim")
     assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 7)]
+
+
+def test_a_restarted_routine_that_returns_sooner_has_abandoned_its_later_rounds():
+    seen = []
+
+    class Budgeted(fedavg.Coordinator):
+        async def round(self, round, params):
+            seen.append(round)
+            if len(seen) == 9:
+                raise RuntimeError("once")
+            if len(seen) == 11:
+                self.rounds = round
+            return await super().round(round, params)
+
+    def build(rounds, **options):
+        return fedavg.app(LogisticRegression, "digits", clients=3, rounds=rounds, seed=1, **options)
+
+    app = rc.with_policy(build(10, coordinator=Budgeted), "rerun", snapshot_every=100, backoff_s=0.01)
+    history, short = rc.run_sync(app, engine="sim"), rc.run_sync(build(2), engine="sim")
+    assert (history.curve("loss"), history.final) == (short.curve("loss"), short.final)
+    assert history.records()[-1]["samples"] == short.records()[-1]["samples"]

@@ -167,12 +167,13 @@ def uses_test_data(criterion: str | None) -> bool:
     return not (criterion or "").rpartition(" ")[2].startswith(("client_", "personal_", "train_"))
 
 
-def ranks_by_stopping(named: MainMetric | None, criterion: str | None) -> bool:
+def ranks_by_stopping(named: MainMetric | None, criterion: str | None, *, is_lockstep: bool) -> bool:
     """Return whether the score of early stopping with a criterion ranks the rounds, in place of the main metric.
 
-    It does for a main metric on the clients' own data, where one peer's score says little and this is the mean of all.
+    It is the mean of all peers. Asynchronous ones have none before the slowest is tested, so on test data they use
+    their own.
     """
-    return named is None or (str(named) == criterion and not uses_test_data(criterion))
+    return named is None or (str(named) == criterion and (is_lockstep or not uses_test_data(criterion)))
 
 
 def score_of(values: Mapping[str, object], named: MainMetric | None = None) -> float | None:

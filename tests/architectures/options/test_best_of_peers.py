@@ -95,3 +95,14 @@ def test_a_role_may_have_its_own_helper_for_early_stopping():
 
     app = rc.App(name="own", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
     assert rc.run_sync(app, engine="sim").curve("loss") == [(1, 0.5)]
+
+
+@pytest.mark.parametrize("named", [{}, {"main_metric": "val_loss"}])
+def test_the_mean_of_a_metric_that_the_peers_log_themselves_chooses_the_round(named):
+    class Validating(dpsgd.DPSGDNode):
+        async def after_round(self, round, params):
+            self.log(round=round, val_loss=abs(round - (2 if self.id.home == "node1" else 6)))
+            await super().after_round(round, params)
+
+    app = build_with_odd_first_peer(dpsgd, trainer=Validating, early_stopping=EarlyStopping(4, "val_loss"), **named)
+    assert rc.run_sync(app, engine="sim").best_round == 6

@@ -104,7 +104,8 @@ class Checkpointer:
         """Whether a cluster may end the hosts together with this process, and then resume the run."""
         self._most_failures = 0
         named, rule = read_main_metric(run.app), find_stopping_rule(run.deployed)
-        self._metric = None if rule is not None and ranks_by_stopping(named, rule.criterion) else named
+        is_judged = rule is not None and ranks_by_stopping(named, rule.criterion, is_lockstep=not run.is_asynchronous)
+        self._metric = None if is_judged else named
         self._rule = rule if self._metric is None else None
         self._criterion: str | None = None if self._rule is None else self._rule.criterion
         if self._metric is not None:

@@ -109,7 +109,7 @@ class BestModels:
     def _score(self, instance: RoleInstance, values: Mapping[str, MetricValue]) -> tuple[str, float] | None:
         """Return what ranks a round; until early stopping has judged one, the role's own value of what it monitors."""
         criterion = getattr(vars(instance.role).get("early_stopping"), "criterion", None)
-        if STOPPING_SCORE in values and ranks_by_stopping(self._metric, criterion):
+        if STOPPING_SCORE in values and ranks_by_stopping(self._metric, criterion, is_lockstep=instance.role.lockstep):
             return scored_metric(values)
         is_monitored = self._metric is None and isinstance(criterion, str) and criterion.startswith(("min ", "max "))
         return scored_metric(values, MainMetric.parse(criterion) if is_monitored else self._metric)

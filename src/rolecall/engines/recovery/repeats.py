@@ -48,7 +48,7 @@ class _Attempt:
     new_rounds: dict[RoleId, int] = field(default_factory=dict[RoleId, int])
 
     def note(self, logged: _Logged, *, is_new: bool) -> None:
-        role, is_stop = logged.metric.role, "stopped_early" in logged.metric.values
+        role, is_stop = logged.metric.role, bool(logged.metric.values.get("stopped_early"))
         self.has_stopped_early |= is_stop
         if not is_new:
             self.repeated[role] = logged
@@ -60,9 +60,8 @@ class _Attempt:
     def is_before(self, logged: _Logged) -> bool:
         """Return whether this attempt has yet to reach a metric of an earlier one, and so has not skipped it."""
         role, leader = logged.metric.role, self.leader
-        if self.has_returned and not self.has_stopped_early:
-            return False
-        if not self.repeated and (leader in self.new_rounds or not self.is_at_safe_point):
+        has_finished = self.has_returned and not self.has_stopped_early
+        if not self.repeated and (has_finished or leader in self.new_rounds or not self.is_at_safe_point):
             return False  # nothing shows that it takes the same way again
         own, led = self.repeated.get(role), self.repeated.get(leader)
         if logged.place < max(own.place if own else 0, self.first_place or 0):
@@ -136,7 +135,7 @@ class RepeatedMetrics:
             self._recent.pop(role, None)
 
     def finish(self, role: RoleId) -> None:
-        """Note that a role's routine has returned; unless it stopped early, it skipped what it has not repeated."""
+        """Note that a role's routine has returned; if it has repeated nothing and not stopped early, it skipped all."""
         if (attempt := self._attempts.get(role)) is not None and attempt.leader == role:
             attempt.has_returned = True
 
