@@ -60,7 +60,7 @@ class ClusterTrainer(PersonalTrainer):
         """Keep the model with the lowest loss, and return its index; ties go to `preferred` or the next."""
         arguments = self.model, self.data, models, self.training.memory, preferred
         if (index := await self.compute(choose_cluster, *arguments, cost=len(models) * len(self.data) / 3)) is None:
-            problem = "no cluster's model has a loss. It is missing or NaN; check the data."
+            problem = "no cluster's model has a loss. Check the data for NaN, and let an evaluate= return `loss`."
             raise rc.errors.CallerError(f"{self.id}: {problem}")
         self.own.params = models[index]
         return index

@@ -46,8 +46,8 @@ class Contrastive(Objective):
         if not own.requires_grad:
             warn_once("MOON has no effect: no trained layer precedes the head. Add a hidden layer, or give head=.")
             return None
-        mask = watch.find_mask(inputs, context.targets)
-        own, *others = (watch.flatten(each, mask) for each in (own, *others))
+        masks = watch.list_masks(inputs, context.targets, context._ignored_label)  # pyright: ignore[reportPrivateUsage]
+        own, *others = (watch.flatten(each, masks) for each in (own, *others))
         similarities = torch.stack([torch.cosine_similarity(own, other) for other in others])
         return -self.mu * (similarities / self.temperature).log_softmax(0)[0].mean()
 

@@ -66,6 +66,7 @@ class ObjectiveContext:
         self.received_parameters = received_parameters
         self.step = 0
         self.targets: Any = None
+        self._ignored_label: int | None = None
         self._changing = changing
         self._freeze = freeze
         self._loaded: dict[str, tuple[list[Any], nn.Module]] = {}

@@ -70,3 +70,46 @@ def test_a_client_whose_held_out_labels_are_all_ignored_has_not_failed(caplog):
     history = rc.run_sync(moon.app(Tagger(), data, rounds=1), engine="sim", seed=1)
     assert history.last("client_loss") > 0
     assert "failed" not in caplog.text
+
+
+class Variant(Tagger):
+    """The function of `Tagger`, written in other ways."""
+
+    def __init__(self, form):
+        super().__init__(form)
+        if form == "convolution":
+            linear, self.head = self.head, nn.Conv1d(5, 4, 1)
+            self.head.weight.data, self.head.bias = linear.weight.data[..., None], linear.bias
+
+    def forward(self, input_ids, attention_mask=None):
+        hidden = self.body(self.embed(input_ids))[0]
+        if self.form == "convolution":
+            return self.head(hidden.transpose(1, 2)).transpose(1, 2)
+        return self.head(hidden[:, :-1]).mean(1) if self.form == "shorter" else self.head(hidden)
+
+
+def train_variant(form, length, ignored=-100):
+    torch.manual_seed(0)
+    model = rc.learn.TorchModel(Variant(form), loss=nn.CrossEntropyLoss(ignore_index=ignored))
+
+    def make_sample(index, shift):
+        words = (torch.arange(3) * shift + index) % 10 + 1
+        ids, labels = pad(words, (0, length - 3)), pad(words % 3 + 1, (0, length - 3), value=ignored)
+        if form == "shorter":
+            return ids, (ids > 0).long(), labels[0]
+        return (ids, torch.arange(20) < 2, labels) if form == "source mask" else (ids, labels)
+
+    data = [DataLoader([make_sample(index, shift) for index in range(12)], 4) for shift in (1, 3)]
+    return rc.run_sync(moon.app(model, data, test=data[0], rounds=3, lr=0.5), engine="sim", seed=1).final.flat
+
+
+@pytest.mark.parametrize("length", [4, 5, 9])  # also as long as the batch, and as the features
+@pytest.mark.parametrize(("form", "ignored"), [("whole", 0), ("convolution", -100), ("source mask", -100)])
+def test_padding_is_found_in_other_conventions(form, ignored, length, caplog):
+    assert train_variant(form, length, ignored) == pytest.approx(train_variant("whole", 3), abs=1e-5)
+    assert "MOON" not in caplog.text
+
+
+def test_a_mask_that_does_not_fit_the_representation_gets_a_warning(caplog):
+    train_variant("shorter", 9)
+    assert "padding counts" in caplog.text

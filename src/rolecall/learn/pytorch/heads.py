@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -81,10 +81,10 @@ class HeadWatch:
 
     def read_input(self, outputs: Any) -> torch.Tensor:
         """Return the input of the head in the forward pass that has given `outputs`."""
-        features = self._inputs.get(self.find(outputs, "Give head= the layer whose input is the representation"))
+        hint = "Give head= the layer whose input is the representation; if there is none, add an nn.Identity for it"
+        features = self._inputs.get(self.find(outputs, hint))
         if not isinstance(features, torch.Tensor):
-            hint = "Name the output layer. If that varies, pass its input through an nn.Identity, and name that"
-            raise ConfigError("head", f"`forward` does not call {self._head!r} for each batch", hint=hint)
+            raise ConfigError("head", f"`forward` does not call {self._head!r} with a tensor in each batch", hint=hint)
         if self._head in self._repeated:
             cure = "Pass the whole representation through an nn.Identity, and give that as head="
             warn_once(f"MOON: `forward` calls {self._head!r} several times, and only its last input counts. {cure}.")
@@ -117,25 +117,30 @@ class HeadWatch:
             for hook in (*watch._hooks.values(), watch._reset_hook):
                 hook.remove()
 
-    def flatten(self, features: torch.Tensor, mask: torch.Tensor | None) -> torch.Tensor:
-        """Return a row for each sample, with zeros outside the `mask`. Call `compute_input` first."""
+    def flatten(self, features: torch.Tensor, masks: Sequence[torch.Tensor]) -> torch.Tensor:
+        """Return a row for each sample, with zeros outside the first mask that fits. Call `compute_input` first."""
         features = features.transpose(0, 1) if self._is_time_major else features
-        if mask is not None and mask.shape == features.shape[:-1]:
-            features = features.masked_fill(mask[..., None] == 0, 0)
-        elif mask is not None and len(mask) < len(features) == mask.numel() and not mask.all():
-            cure = "Give the head a tensor of the shape (sample, position, feature)"
-            warn_once(f"MOON: the head gets a row for each token, so padding counts as samples. {cure}.")
+        if isinstance(self._module.get_submodule(self._head or ""), nn.Conv1d):
+            features = features.transpose(1, -1)
+        for mask in masks:
+            if mask.shape == features.shape[:-1]:
+                return features.masked_fill(mask[..., None] == 0, 0).flatten(1)
+        has_positions = features.ndim == 3 and features.shape[1] > 1
+        if any((has_positions or len(mask) < len(features) == mask.numel()) and not mask.all() for mask in masks):
+            cure = "Give the head a tensor of the shape (sample, position, feature), with the positions of the mask"
+            warn_once(f"MOON: the mask does not fit the input of the head, so any padding counts there. {cure}.")
         return features.flatten(1)
 
-    def find_mask(self, inputs: Inputs, targets: Any) -> torch.Tensor | None:
-        """Return which positions count: those of the `attention_mask`, or else all up to the last label."""
+    def list_masks(self, inputs: Inputs, targets: Any, ignored: int | None) -> list[torch.Tensor]:
+        """Return which positions count by the `attention_mask`, and by the labels: all up to the last that counts."""
         if isinstance(inputs, tuple):
             inputs = dict(zip(signature_of(self._module.forward).parameters, inputs, strict=False))
         mask = inputs.get("attention_mask") if isinstance(inputs, Mapping) and not is_seq2seq(self._module) else None
-        if isinstance(mask, torch.Tensor):
-            return mask
-        has_labels = isinstance(targets, torch.Tensor) and targets.ndim == 2 and targets.dtype == torch.int64
-        return (targets != -100).flip(1).cumsum(1).flip(1) > 0 if has_labels else None  # prompts have -100 too
+        masks = [mask] if isinstance(mask, torch.Tensor) else []
+        if isinstance(targets, torch.Tensor) and targets.ndim == 2 and targets.dtype == torch.int64:
+            is_counted = targets != (-100 if ignored is None else ignored)
+            masks.append(is_counted.flip(1).cumsum(1).flip(1) > 0)  # the labels of a prompt are ignored too
+        return masks
 
 
 def _list_nodes(outputs: Any) -> list[Any]:

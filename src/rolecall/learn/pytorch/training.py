@@ -318,6 +318,7 @@ def _backward_part(
         if minimization is not None:
             with technique.casting(module):
                 given, wanted = technique.repairs.apply(inputs), reader.narrow(targets)
+                minimization.context._ignored_label = loss.ignored_label  # pyright: ignore[reportPrivateUsage]
                 total = minimization.add_penalties(value, given, outputs, wanted, share if loss.is_sum else 1.0)
         if total.requires_grad:
             (total * weight if weight != 1 and technique.weighs_parts else total).backward()  # type: ignore[no-untyped-call]
