@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
 import msgspec
+import numpy as np
 
 import rolecall as rc
 from rolecall.architectures import fedavg, keywords
@@ -23,6 +24,7 @@ from rolecall.architectures.base.families.seams import with_algorithm_objective
 from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.rounds.compression import UplinkState
 from rolecall.architectures.base.tolerance import has_own_hook
+from rolecall.architectures.base.training.model_needs import warn_of_clipping
 from rolecall.core.options import Configurable
 from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
@@ -85,6 +87,7 @@ class ConfirmingClient(rc.Extension, Trainer):
     def busy(self) -> Generator[None]:
         self.training.memory = self._select_memory(is_sum=False) | (self.own_sum.total or NO_TENSORS) or None
         self._has_trained = True
+        warn_of_clipping("feddyn", self.model)
         if isinstance(uplink := getattr(self, "uplink", None), UplinkState):  # a residual is a part of the changes
             if self.own_sum.codec is not None:
                 uplink.codec = self.own_sum.codec or None
@@ -147,7 +150,9 @@ class DynamicCoordinator(Coordinator):
         trained = cast_to_float32(mean.only("trained"))
         total = (trained - cast_to_float32(params.only("trained"))) * len(self._replied)
         # No client would counteract the correction of a layer that all have frozen, so it would drift without bound.
-        idle = mean.select({name: name for name, change in total.items() if not change.any()})
+        rounding = len(self._replied) ** 2 * np.finfo(np.float64).eps  # of the mean of equal values
+        is_idle = {name: (abs(change) <= rounding * abs(trained[name])).all() for name, change in total.items()}
+        idle = mean.select({name: name for name in total if is_idle[name]})
         self.changes.total = total = (
             total if self.changes.total is None else total + cast_to_float32(self.changes.total)
         )

@@ -32,6 +32,7 @@ class Freeze(Objective):
 
     names: Collection[str]
     is_additive = True  # it adds nothing for the weights that move
+    _only_drops_gradients = True
 
     def on_start(self, net: Any, context: ObjectiveContext) -> None:
         for name, parameter in net.named_parameters():

@@ -20,7 +20,7 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.host import warn_once
 from rolecall.architectures.base.tolerance import has_own_hook
-from rolecall.architectures.base.training.model_needs import CORRECTIONS, ModelNeed
+from rolecall.architectures.base.training.model_needs import CORRECTIONS, ModelNeed, warn_of_clipping
 from rolecall.core.errors import WrongType
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ResumableModel, Update
@@ -57,6 +57,7 @@ class ControlledTrainer(Trainer):
 
     @rc.task
     async def train_controlled(self, params: Tensors, round: int, control: Tensors) -> Update:
+        warn_of_clipping("scaffold", self.model)
         self.control = control
         try:
             return await self.train(params, round)

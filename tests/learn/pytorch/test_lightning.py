@@ -377,3 +377,32 @@ def test_qfedavg_says_that_it_does_not_know_the_modules_rate(lit, caplog):
     assert "qfedavg" not in caplog.text
     rc.run_sync(qfedavg.app(lit.Weighted(), [LOADER], test=LOADER, rounds=1))
     assert "qfedavg: its step assumes the builder's lr" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("how", "text"), [("setup", "rises again"), ("hook", "changes its learning rate"), ("long", ""), ("fixed", "")]
+)
+def test_a_rate_that_cannot_continue_as_in_one_training_gets_a_warning(lit, how, text, caplog):
+    class Scheduled(lit.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = nn.Linear(4, 2)
+
+        def setup(self, stage):
+            self.length = self.trainer.max_epochs if how == "setup" else 6
+
+        def training_step(self, batch, index):
+            return nn.functional.cross_entropy(self.layer(batch[0]), batch[1])
+
+        def on_train_epoch_end(self):
+            self.optimizers().param_groups[0]["lr"] *= 0.5 if how == "hook" else 1
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.1)
+            if how in ("hook", "fixed"):
+                return optimizer
+            return [optimizer], [torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.length)]
+
+    rc.run_sync(fedavg.app(Scheduled(), [LOADER], rounds=3, epochs=2, lr=0.1, keep_optimizer=True), engine="sim")
+    warned = [each.getMessage() for each in caplog.records if "Scheduled" in each.getMessage()]
+    assert [text in each for each in warned] == [True] * bool(text)

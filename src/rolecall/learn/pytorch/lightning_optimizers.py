@@ -49,6 +49,7 @@ class Optimization:
         self._schedule: ResumedSchedule | None = None
         self._has_scheduler = False
         self._has_rate = False
+        self._first_rates: list[tuple[dict[str, Any], float]] = []
         self._trained_at_start: set[int] = set()
         vars(module)["configure_optimizers"] = self._configure
 
@@ -113,13 +114,21 @@ class Optimization:
 
     def note_rate(self, trainer: Any, *_: Any) -> None:
         """Note whether the next batch is trained with a learning rate above 0."""
-        self._has_rate |= any(group.get("lr") != 0 for each in trainer.optimizers for group in each.param_groups)
+        groups = [group for each in trainer.optimizers for group in each.param_groups]
+        self._has_rate |= any(group.get("lr") != 0 for group in groups)
+        self._first_rates = self._first_rates or [(each, float(each.get("lr") or 0)) for each in groups]
 
     def report_schedule(self, round: int) -> None:
         """After a round, warn of a schedule that stands at 0 or restarts; raise `ConfigError` if it does both."""
         if not self._has_scheduler:
+            if round > 1 and any(float(group.get("lr") or 0) != first for group, first in self._first_rates):
+                cure = "Return a scheduler from configure_optimizers, and give the builder keep_optimizer=True"
+                warn_once(f"{self._name} changes its learning rate by itself, which is reset in each round. {cure}.")
             return
         if self._schedule is not None:
+            if self._schedule.has_passed_its_end():
+                cure = "Make T_max as long as all rounds together; `self.trainer` knows only one"
+                warn_once(f"{self._name}'s cosine schedule has passed its end, so the rate rises again. {cure}.")
             if self._schedule.has_resumed and not self._has_rate:
                 warn_once(f"{self._name}'s scheduler has set the learning rate to 0 for a whole round.")
             return

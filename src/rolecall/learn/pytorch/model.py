@@ -473,6 +473,7 @@ class TorchModel:
         with lend() as (lent, steering), explain_failure(lent.module):
             module, parameters = lent.module, lent.list_parameters()
             optimizer = self._optimizer(parameters.copy(), lr)
+            steering.warn_of_optimizer(optimizer)
             resumed = Resumed(optimizer, memory) if keep_optimizer else None
             with pool_channels_last(self._channels_last):
                 made, samples, loss, measured = training.train(

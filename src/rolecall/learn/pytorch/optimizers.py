@@ -5,12 +5,14 @@ Plain SGD is our own: the first step of any of torch's imports its compiler, whi
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property, partial
-from typing import Any, Protocol, TypeAlias, cast
+from types import FrameType
+from typing import Any, NamedTuple, Protocol, TypeAlias, cast
 from weakref import WeakValueDictionary, ref
 
 import numpy as np
@@ -238,6 +240,15 @@ class Stepper:
             self._optimizer.step()
 
 
+class _RunningStep(NamedTuple):
+    """An optimizer's `step`, the parameters steered and counted for it, and the frame that calls its hooks."""
+
+    optimizer: torch.optim.Optimizer
+    covered: set[torch.Tensor]
+    counted: set[str]
+    frame: FrameType
+
+
 class Steering:
     """Add to the gradients of each step what an architecture asks for; count the steps, and know their mean gradient.
 
@@ -258,10 +269,10 @@ class Steering:
         self._made: defaultdict[str, int] = defaultdict(int)
         self._summed: defaultdict[str, int] = defaultdict(int)
         self._used: set[str] = set()
-        self._within: list[tuple[torch.optim.Optimizer, set[torch.Tensor]]] = []
-        """The optimizers whose `step` is running, outermost first, and the parameters that are steered for each."""
-        self._last: dict[torch.Tensor, tuple[torch.optim.Optimizer, ref[torch.Tensor], int]] = {}
-        """For each parameter, the optimizer that stepped it last, the gradient, and the number of writes to that."""
+        self._within: list[_RunningStep] = []
+        """Outermost first."""
+        self._last: dict[torch.Tensor, tuple[torch.optim.Optimizer | None, ref[torch.Tensor], int]] = {}
+        """For each parameter, the optimizer that stepped it last (None if it failed), the gradient, and its writes."""
         self.has_state = False
         """Whether an optimizer that has made a step remembers anything, such as momentum, or has a scheduler."""
         self.has_noise = False
@@ -366,7 +377,7 @@ class Steering:
     def layer_steps(self) -> dict[str, int]:
         """The number of steps of each parameter that has made some, but fewer than `steps`."""
         most = self.steps
-        return {name: count for name, count in self._made.items() if count < most}
+        return {name: count for name, count in self._made.items() if 0 < count < most}
 
     def mean(self) -> Tensors:
         """Return each parameter's mean gradient over the steps that its control variate was added to, without that."""
@@ -389,13 +400,15 @@ class Steering:
             problem = "train= made no step of a torch optimizer, so the algorithm could not correct its gradients"
             raise CallerError(f"TorchModel: {problem}. Step the given module, not a copy, with one of torch.optim.")
 
-    def before(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
+    def before(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any, frame: FrameType) -> Any:
         """Add before a step of an optimizer, or after each call of the closure that computes its gradients.
 
         A `step` may call that of its base class or of an inner optimizer. The outermost one steers a parameter.
         """
-        outer = [covered for _, covered in self._within]
-        if not self.steps and all(optimizer is not each for each, _ in self._within):
+        self._forget_failed_steps(frame)
+        outer = [each.covered for each in self._within]
+        self.warn_of_optimizer(optimizer)
+        if not self.steps and all(optimizer is not each.optimizer for each in self._within):
             wrapper = find_calling_optimizer(optimizer)
             warn_of_seeded_noise(wrapper)
             self.has_noise = bool(getattr(wrapper, "noise_multiplier", 0))
@@ -404,15 +417,16 @@ class Steering:
             parameters = [each for each in parameters if each not in covered]
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         is_waiting = closure is None and all(each.grad is None for each in parameters)  # its step may compute them
-        self._within.append((optimizer, set() if is_waiting else set(parameters)))
+        step = _RunningStep(optimizer, set() if is_waiting else set(parameters), set(), frame)
+        self._within.append(step)
         if getattr(optimizer, "found_inf", False):  # a fused optimizer skips this step by itself
             return None
         if self.is_needed:
             _unscale(optimizer)
         if closure is None:
-            self._add_once(optimizer, parameters)
+            self._add_once(optimizer, parameters, step.counted)
             return None
-        add = partial(self._add_once, optimizer, parameters, set())
+        add = partial(self._add_once, optimizer, parameters, step.counted)
         added = AddedLoss(parameters, add) if self._needs_added_loss(optimizer) else None
 
         def steered() -> Any:
@@ -423,6 +437,33 @@ class Steering:
             return loss
 
         return (optimizer, steered, *args[2:]), {name: value for name, value in kwargs.items() if name != "closure"}
+
+    def _forget_failed_steps(self, frame: FrameType | None) -> None:
+        """End the steps that are no callers of `frame`: after an exception, torch does not call the second hook."""
+        if not self._within or frame is self._within[-1].frame:
+            return
+        callers = set[FrameType]()
+        while frame is not None:
+            callers.add(frame)
+            frame = frame.f_back
+        while self._within and self._within[-1].frame not in callers:
+            failed = self._within.pop()
+            for parameter in failed.covered & self._last.keys():
+                self._last[parameter] = None, *self._last[parameter][1:]  # a retry may use the corrected gradient
+            for name in () if self._last else failed.counted:  # else such a retry is not counted
+                self._made[name] -= 1
+        if not self._within:
+            self._number_next_step()
+
+    def warn_of_optimizer(self, optimizer: object) -> None:
+        """Warn of an optimizer with which the corrections do not have their effect."""
+        if self._added and isinstance(optimizer, torch.optim.LBFGS):
+            warn_once("With LBFGS, SCAFFOLD may not converge. Use feddyn, or a first-order optimizer.")
+        if self.minimization is not None and self.minimization.has_terms:
+            groups = (group for part in _list_parts(optimizer) for group in getattr(part, "param_groups", ()))
+            if any(group.get("maximize") for group in groups):
+                problem = "An optimizer with maximize=True also maximizes the terms that the algorithm adds"
+                warn_once(f"{problem}, such as FedProx's. Negate the loss instead.")
 
     def _needs_added_loss(self, optimizer: torch.optim.Optimizer) -> bool:
         if not any(group.get("line_search_fn") for group in optimizer.param_groups):
@@ -437,9 +478,7 @@ class Steering:
             return False
         return bool(self._added or (self.minimization and self.minimization.adds_terms))
 
-    def _add_once(
-        self, optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor], counted: set[str] | None = None
-    ) -> None:
+    def _add_once(self, optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor], counted: set[str]) -> None:
         """Add to the gradients, except to those that another optimizer has just made its step with."""
 
         def is_reused(parameter: torch.Tensor) -> bool:
@@ -454,9 +493,10 @@ class Steering:
             own = (each for each in parameters if each in self._names)
             self._last |= {p: (optimizer, ref(p.grad), count_writes(p.grad)) for p in own if p.grad is not None}
 
-    def after(self) -> None:
+    def after(self, frame: FrameType) -> None:
         """Know that a step is over."""
-        optimizer = self._within.pop()[0]
+        self._forget_failed_steps(frame)
+        optimizer = self._within.pop().optimizer
         if not self._within:
             self._number_next_step()
         self.has_state = self.has_state or any(optimizer.state.values()) or _has_scheduler(optimizer)
@@ -482,13 +522,13 @@ _STEERING: ContextVar[Steering | None] = ContextVar("steering", default=None)
 
 def _before_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
     steering = _STEERING.get()
-    return None if steering is None else steering.before(optimizer, args, kwargs)
+    return None if steering is None else steering.before(optimizer, args, kwargs, sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
 
 
 def _after_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
     steering = _STEERING.get()
     if steering is not None:
-        steering.after()
+        steering.after(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
 
 
 # Once and for all: while one thread changes the hooks of torch, the steps of others fail.

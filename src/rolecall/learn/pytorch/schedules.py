@@ -43,6 +43,11 @@ class ResumedSchedule:
         changed = {name: value for name, value in numbers if value != self._initial.get(name)}
         return Tensors(changed and {**changed, _CHECKSUM: self._checksum})
 
+    def has_passed_its_end(self) -> bool:
+        """Return whether a cosine schedule has gone beyond `T_max` by continuing from an earlier round."""
+        parts = (part for each in self._schedulers for part in getattr(each, "_schedulers", [each]))
+        return self.has_resumed and any(part.last_epoch > part.T_max for part in parts if hasattr(part, "T_max"))
+
     def _read(self) -> list[tuple[Any, list[dict[str, Any]]]]:
         return [
             (scheduler.state_dict(), [_get_settings(group) for group in scheduler.optimizer.param_groups])

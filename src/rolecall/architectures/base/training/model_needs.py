@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+from rolecall.core.notices import warn_once
+
 _RESUMABLE: Final = ("train", "apply_gradient")
 
 
@@ -44,3 +46,10 @@ def list_training_needs(steps: int | None, mu: float = 0.0) -> list[ModelNeed]:
     if steps:
         return [STEPS._replace(uses_gradients=True) if mu else STEPS]
     return [PROXIMAL] if mu else []
+
+
+def warn_of_clipping(algorithm: str, model: object) -> None:
+    """Warn if a model clips the gradients of an algorithm whose corrections must cancel them at the optimum."""
+    if getattr(model, "clip_norm", None) is not None:
+        problem = "clip_norm acts before the correction, so the model converges to a wrong point if it clips there"
+        warn_once(f"{algorithm}: {problem}. Use a limit above the clients' usual gradient norms.")
