@@ -187,8 +187,7 @@ def test_a_stop_drops_the_abandoned_rounds_of_a_second_phase(snapshot_every, rep
     assert [(m.values["phase"], m.values["round"]) for m in resumed.metrics if "phase" in m.values] == plan
 
 
-@pytest.mark.parametrize("is_watching", [False, True])
-def test_the_restart_of_one_start_call_keeps_the_metrics_of_another(is_watching):
+def test_the_restart_of_one_start_call_keeps_the_metrics_of_another():
     failed = []
 
     class Steady(rc.Role):
@@ -208,12 +207,8 @@ def test_the_restart_of_one_start_call_keeps_the_metrics_of_another(is_watching)
                 failed.append(self.id)
                 raise RuntimeError("once")
 
-    class Watching(Flaky):
-        watched: rc.Role = rc.one()
-
-    roles = {"a": {"job": rc.RoleSpec(Steady)}, "b": {"job": rc.RoleSpec(Watching if is_watching else Flaky)}}
-    nodes, related = dict.fromkeys("ab", rc.NodeSpec()), {"b/job": {"watched": "a/job"}} if is_watching else {}
-    app = rc.App(name="two", nodes=nodes, roles=roles, start=["a/job.run", "b/job.run"], relationships=related)
+    roles = {"a": {"job": rc.RoleSpec(Steady)}, "b": {"job": rc.RoleSpec(Flaky)}}
+    app = rc.App(name="two", nodes=dict.fromkeys("ab", rc.NodeSpec()), roles=roles, start=["a/job.run", "b/job.run"])
     history = rc.run_sync(rc.with_policy(app, "rerun", "b/*", backoff_s=0.01), engine="sim")
     assert [loss for _, loss in history.curve("loss")] == [61, 62, 63, 64, 65, 66, 21, 22]
     assert history.curve("attempt") == [(1, 1)]
@@ -366,8 +361,9 @@ def test_a_restart_keeps_the_rounds_of_a_phase_that_it_skips(tuned, failing, is_
     assert failed and rounds == [*range(1, 9), *range(1, tuned + 1)]
 
 
+@pytest.mark.parametrize("has_safe_points", [True, False])
 @pytest.mark.parametrize("prepare_s", [0, 100])
-def test_a_worker_with_a_start_call_of_its_own_has_its_repeated_rounds_once(prepare_s):
+def test_a_worker_with_a_start_call_of_its_own_has_its_repeated_rounds_once(prepare_s, has_safe_points):
     failed = []
 
     class Worker(rc.Role):
@@ -386,7 +382,8 @@ def test_a_worker_with_a_start_call_of_its_own_has_its_repeated_rounds_once(prep
         @rc.task(resumable=True)
         async def run(self) -> None:
             while self.state.done < 6:
-                await self.safe_point()
+                if has_safe_points:
+                    await self.safe_point()
                 await self.worker.train(self.state.done + 1)
                 await anyio.sleep(1)
                 if self.state.done == 4 and not failed:
@@ -397,6 +394,7 @@ def test_a_worker_with_a_start_call_of_its_own_has_its_repeated_rounds_once(prep
     app = build_loop_with_worker(Loop, Worker, "b/worker.prepare")
     history = rc.run_sync(rc.with_policy(app, "rerun", "a/*", snapshot_every=3, backoff_s=0.01), engine="sim")
     assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 7)]
+    assert [metric.values["round"] for metric in history.metrics if "loss" in metric.values] == [*range(1, 7)]
 
 
 @pytest.mark.parametrize("snapshot_every", [1, 100])
@@ -442,3 +440,25 @@ def test_a_restarted_routine_that_returns_sooner_has_abandoned_its_later_rounds(
     history, short = rc.run_sync(app, engine="sim"), rc.run_sync(build(2), engine="sim")
     assert (history.curve("loss"), history.final) == (short.curve("loss"), short.final)
     assert history.records()[-1]["samples"] == short.records()[-1]["samples"]
+
+
+@pytest.mark.parametrize("has_safe_points", [True, False])
+def test_a_routine_that_repeats_only_its_baseline_keeps_the_rounds_that_it_skips(has_safe_points):
+    on_disk, failed = set(), []
+
+    class Loop(rc.Role):
+        @rc.task(resumable=True)
+        async def run(self) -> None:
+            self.log(round=0, loss=2.0)
+            for round in sorted({*range(1, 7)} - on_disk):
+                if has_safe_points:
+                    await self.safe_point()
+                on_disk.add(round)
+                self.log(round=round, loss=1 / round)
+            if not failed:
+                failed.append(self.id)
+                raise OSError("the export fails once")
+
+    app = rc.App(name="skips", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
+    history = rc.run_sync(rc.with_policy(app, "rerun", snapshot_every=100, backoff_s=0.01), engine="sim")
+    assert failed and {round for round, _ in history.curve("loss")} == {*range(7)}

@@ -307,9 +307,7 @@ class SnapshotKeeper:
                 if not isinstance(error, RoleLost):
                     self._run.log("warning", other, f"its roles could not be rolled back: {error}")
         busy = {RoleId(call.role) for call in self._calls if self._goes_on(call.call)} - {role}
-        if routine in self._rounds:  # it has rounds to repeat, in which it may call them
-            busy.difference_update(self._list_related(role, busy))
-        independent = self._places.mains.keys() | busy
+        independent = self._places.mains.keys() | busy.difference(self._list_related(role, busy))
         rewound = [each for each in self._run.repeats.roles if each not in independent]
         self._run.repeats.restart(role, followers, rewound, is_at_safe_point=routine in self._rounds)
         if self._checkpointer is not None:

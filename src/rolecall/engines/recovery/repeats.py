@@ -60,8 +60,9 @@ class _Attempt:
     def is_before(self, logged: _Logged) -> bool:
         """Return whether this attempt has yet to reach a metric of an earlier one, and so has not skipped it."""
         role, leader = logged.metric.role, self.leader
-        has_finished = self.has_returned and not self.has_stopped_early
-        if not self.repeated and (has_finished or leader in self.new_rounds or not self.is_at_safe_point):
+        if self.has_returned and not self.has_stopped_early and not (self.repeated and self.is_at_safe_point):
+            return False  # only a loop that has gone back to a safe point and repeated rounds has undone the later ones
+        if not self.repeated and (leader in self.new_rounds or not self.is_at_safe_point):
             return False  # nothing shows that it takes the same way again
         own, led = self.repeated.get(role), self.repeated.get(leader)
         if logged.place < max(own.place if own else 0, self.first_place or 0):
@@ -135,7 +136,7 @@ class RepeatedMetrics:
             self._recent.pop(role, None)
 
     def finish(self, role: RoleId) -> None:
-        """Note that a role's routine has returned; if it has repeated nothing and not stopped early, it skipped all."""
+        """Note that a role's routine has returned, so that it may have skipped what it has not repeated."""
         if (attempt := self._attempts.get(role)) is not None and attempt.leader == role:
             attempt.has_returned = True
 
