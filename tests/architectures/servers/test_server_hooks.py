@@ -5,10 +5,11 @@ from __future__ import annotations
 import anyio
 import numpy as np
 import pytest
+from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedbuff, ps, ssp
-from rolecall.learn import LogisticRegression
+from rolecall.architectures import dpsgd, fedavg, fedbuff, ps, ssp
+from rolecall.learn import ClipNorm, LogisticRegression
 
 
 def prune(params):
@@ -45,14 +46,54 @@ def test_a_change_of_the_model_reaches_the_shards(server, download, caplog):
     assert two.curve("loss") == one.curve("loss") and "set_model" not in caplog.text
 
 
-def test_a_change_of_an_outdated_model_gets_a_warning(caplog):
-    class AfterJob(ssp.StaleSynchronousServer):
+@pytest.mark.parametrize("limit", [100, 0.02])
+def test_a_change_within_a_round_keeps_the_steps_that_the_shards_have_made(limit, caplog):
+    class Clamping(ssp.StaleSynchronousServer):
         async def after_job(self):
             await super().after_job()
-            self.set_model(prune(self.params))
+            self.set_model(self.params.like(self.params.flat.clip(-limit, limit)))
 
-    run(ssp, coordinator=AfterJob, shards=2)
-    assert caplog.text.count("`set_model` discards") == 1
+    two, plain = run(ssp, coordinator=Clamping, shards=2).final, run(ssp, shards=2).final
+    assert caplog.text.count("`params` lacks") == 1
+    one = run(ssp, coordinator=Clamping).final
+    assert two == plain if limit == 100 else two.distance(one) < plain.distance(one) / 4
+
+
+@pytest.mark.parametrize(
+    ("builder", "base", "options"),
+    [
+        (ps, ssp.StaleSynchronousServer, {}),
+        (ps, ssp.StaleSynchronousServer, {"shards": 2, "upload": "half"}),
+        (fedavg, fedavg.Coordinator, {"transforms": [ClipNorm(0.1)]}),
+    ],
+)
+def test_a_rebuilt_model_that_is_given_to_a_round_keeps_its_statistics(builder, base, options):
+    class Rebuilding(base):
+        async def round(self, round, params):
+            return await super().round(round, rc.Tensors(dict(params.items())))
+
+    net = nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.BatchNorm1d(8), nn.Linear(8, 10))
+    apps = [builder.app(net, "digits", clients=3, rounds=3, coordinator=each, **options) for each in (Rebuilding, base)]
+    rebuilt, plain = (rc.run_sync(app, engine="sim", seed=1).final for app in apps)
+    assert rebuilt == plain
+
+
+@pytest.mark.simulation
+async def test_a_round_that_loses_a_shard_starts_again_from_the_unchanged_model():
+    class Halving(ssp.StaleSynchronousServer):
+        async def round(self, round, params):
+            return await super().round(round, params * 0.5)
+
+    def build():
+        options = {"clients": 3, "rounds": 4, "seed": 1, "shards": 2, "devices": "edge", "coordinator": Halving}
+        return rc.with_policy(ps.app(LogisticRegression, "digits", **options), "rerun", "shard*/*")
+
+    async with rc.simulation(build(), heartbeat_timeout_s=1) as sim:
+        plain = await sim.finished()
+    async with rc.simulation(build(), heartbeat_timeout_s=1) as sim:
+        await sim.until(lambda: any(m.values.get("round") == 3 and "pushed" in m.values for m in sim.metrics))
+        sim.at(sim.time_s).crash("shard1", for_s=2)
+        assert (await sim.finished()).final.allclose(plain.final, atol=1e-6)
 
 
 def test_workers_download_a_model_that_has_changed_without_a_step():

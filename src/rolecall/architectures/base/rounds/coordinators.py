@@ -62,6 +62,8 @@ class RoundCoordinator(RoundHooks):
     model: Parametric = rc.element()
     state = rc.State(FederationState)
     _most_clients = _skipped_in_a_row = 0
+    _round_start: Tensors | None = None
+    """The model of the running round, before any override has rebuilt it."""
     _kept_in_snapshots: ClassVar[tuple[str, ...]] = ("_most_clients", "_skipped_in_a_row")
 
     rounds: int = options.ROUNDS
@@ -90,7 +92,11 @@ class RoundCoordinator(RoundHooks):
         """Run a round; packaged extensions wrap this to act outside of all overrides of `round`."""
         empty_rounds = self._empty_rounds
         await self._await_lost_clients(round)
-        params = keep_parts(await self.round(round, params), params)
+        self._round_start = params
+        try:
+            params = keep_parts(await self.round(round, params), params)
+        finally:
+            self._round_start = None
         self._skipped_in_a_row = self._skipped_in_a_row + 1 if self._empty_rounds > empty_rounds else 0
         return params
 
@@ -171,7 +177,7 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
             await self._await_member(self.clients, round)
             await self._await_lost_clients(round)
         chosen = await self._select(round)  # select
-        params = await self.prepare_download(params, round)  # download
+        params = await self.prepare_download(keep_parts(params, self._round_start), round)  # download
         self._selected = self._drop_departed(chosen)
         with self._skipping_empty_round(round):
             sent, measured = await self._collect(self._selected, round, params)  # train > ... > on_server

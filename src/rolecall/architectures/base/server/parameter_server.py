@@ -208,7 +208,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         """Serve the workers until the round is over, and test the model."""
-        self.state.params = params
+        self.state.params = keep_parts(params, self._round_start)
         version, self._has_skipped_step = self.version, False
         await self._begin_round()
         while True:

@@ -19,6 +19,7 @@ from rolecall import learn
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import extend_role
 from rolecall.architectures.base.host import merging, repeat_round, warn_once
+from rolecall.architectures.base.peers.peer import carried
 from rolecall.architectures.base.rounds.trees import derive_deadline
 from rolecall.architectures.base.server.gradients import GradientMean, GradientServer, make_gradient
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
@@ -220,7 +221,11 @@ class ShardCoordinator(rc.Extension, GradientServer):
 
     async def _run_round(self, round: int, params: Tensors) -> Tensors:
         self._is_in_round = True
-        params = await super()._run_round(round, params)
+        try:
+            params = await super()._run_round(round, params)
+        except QuorumMissed:
+            self.state.params = params  # an override has changed it, and will again if the round is repeated
+            raise
         self._is_in_round = False
         return params
 
@@ -252,17 +257,22 @@ class ShardCoordinator(rc.Extension, GradientServer):
 
     async def _collect_model(self) -> None:
         await self._share_changes()
-        parts = await self._all_shards.call(ParameterShard.read)
-        self.state.params = await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
+        self.state.params = await self._read_shards()
         self._shared, self._has_collected, self._has_stepped = self.params, True, False
+
+    async def _read_shards(self) -> Tensors:
+        parts = await self._all_shards.call(ParameterShard.read)
+        return await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
 
     async def _share_changes(self) -> None:
         """Give the shards a model that an override has changed."""
         if self.params is self._shared:
             return
         if self._has_stepped:
-            text = "with shards, `params` lacks the steps of the current round, so `set_model` discards them. %s."
+            text = "with shards, `params` lacks the latest steps, so your change is added to them as a difference. %s."
             warn_once(self, None, text, "Change the model in `finish_round`, after super()")
+            current = await self._read_shards()
+            self.state.params = await merging(self, current, carried, current, self._shared, self.params)
         parts = await merging(self, self.params, split_tensors, self.params, self._names)
         await self._all_shards.call_each(lambda shard: ParameterShard._replace_tensors.bind(parts[shard]))  # pyright: ignore[reportPrivateUsage]
         self._shared, self._has_stepped = self.params, False
