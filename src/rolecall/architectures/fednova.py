@@ -39,7 +39,8 @@ class CountingTrainer(Trainer):
             size = getattr(self.model, "_choose_step_size", min)(len(self.data), step.batch_size)
             steps = self._given_local_steps or step.epochs * math.ceil(len(self.data) / size)
             is_own = getattr(self.model, "has_own_training", False)
-            if (is_own or getattr(self.model, "_is_lightning", False)) and _is_unchanged(update, params):
+            may_skip = is_own or getattr(self.model, "_is_lightning", False)
+            if may_skip and update.params.only("trained") == params.only("trained"):
                 steps = 0  # its loop has skipped them all, as a GradScaler can
             elif is_own:
                 warn_once("fednova sees no optimizer, and counts one step for each batch. Return `steps` as a metric.")
@@ -58,7 +59,7 @@ class NormalizingCoordinator(Coordinator):
         counts = (count for name, count in sent.extra.items() if name.startswith("steps/"))
         if any(count.shape != (1,) or count[0] < 1 for count in counts):
             return "its `extra` has a number of steps that is not one number >= 1"
-        is_valid = 1 <= steps < math.inf or (sent.metrics.get("steps") == 0 and _is_unchanged(sent, like))
+        is_valid = 1 <= steps < math.inf or sent.metrics.get("steps") == 0
         return None if is_valid else f"its metric `steps` is {steps}, expected a finite number >= 1"
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
@@ -74,15 +75,15 @@ def normalized(sent: Mapping[rc.RoleId, Update], params: Tensors) -> dict[rc.Rol
     found = dict[rc.RoleId, Update]()
     for who, update in sent.items():
         change = update.params.only("trained") - start
-        scaled = change * (mean / (update.metrics["steps"] or 1))
+        scaled = change * _scale_to(mean, update.metrics["steps"])
         for name, own_mean in means.items():
-            scaled = scaled.replace(change.select({name: name}) * (own_mean / (_count_steps(update, name) or 1)))
+            scaled = scaled.replace(change.select({name: name}) * _scale_to(own_mean, _count_steps(update, name)))
         found[who] = structs.replace(update, params=update.params.replace(start + scaled))
     return found
 
 
-def _is_unchanged(update: Update, params: Tensors) -> bool:
-    return update.params.only("trained") == params.only("trained")
+def _scale_to(mean: float, steps: float) -> float:
+    return mean / steps if steps else 1.0  # without a step, a change is a codec's residual or a transform's
 
 
 def _count_steps(update: Update, name: str) -> float:

@@ -154,15 +154,20 @@ def test_scaffold_warns_of_lbfgs(builder, caplog):
     assert ("LBFGS" in caplog.text) == (builder is scaffold)
 
 
-def test_fedrep_keeps_gradients_sparse():
-    layouts = set()
+def test_fedrep_trains_a_sparse_embedding_with_adam_as_a_dense_one():
+    def train(is_sparse):
+        torch.manual_seed(0)
+        net = nn.Sequential(nn.EmbeddingBag(50, 4, sparse=is_sparse), nn.Linear(4, 2))
+        data = [TensorDataset(torch.arange(40).view(20, 2), torch.arange(20) % 2)]
+        return rc.run_sync(fedrep.app(TorchModel(net, optimizer="adam"), data, rounds=1), engine="sim", seed=1).final
 
-    class Watching(torch.optim.SGD):
-        def step(self):
-            layouts.update(p.grad.layout for p in self.param_groups[0]["params"] if len(p) == 50 and p.grad is not None)
-            super().step()
+    assert train(True).allclose(train(False), atol=1e-6)
 
-    net = nn.Sequential(nn.EmbeddingBag(50, 4, sparse=True), nn.Linear(4, 2))
-    data = [TensorDataset(torch.arange(40).view(20, 2), torch.arange(20) % 2)]
-    rc.run_sync(fedrep.app(TorchModel(net, optimizer=Watching), data, rounds=1), engine="sim")
-    assert layouts == {torch.sparse_coo}
+
+def test_fednova_accepts_the_residual_of_a_client_that_has_made_no_step():
+    def train(net, loader, context):
+        if context.client == "client2" or context.round == 1:
+            step_by_closure(torch.optim.SGD, net, loader, context)
+
+    history = run(fednova, TorchModel(make_net(), train=train), 2, upload="ef(topk(0.1))", quorum=1.0)
+    assert history.curve("train_steps", role="client1/*") == [(1, 6), (2, 0)]

@@ -389,7 +389,7 @@ def test_a_rate_that_cannot_continue_as_in_one_training_gets_a_warning(lit, how,
             self.layer = nn.Linear(4, 2)
 
         def setup(self, stage):
-            self.length = self.trainer.max_epochs if how == "setup" else 6
+            self.length = self.trainer.max_epochs if how == "setup" else 5  # the last of 6 epochs has the rate 0
 
         def training_step(self, batch, index):
             return nn.functional.cross_entropy(self.layer(batch[0]), batch[1])

@@ -128,7 +128,7 @@ class HeadWatch:
         has_positions = features.ndim == 3 and features.shape[1] > 1
         if any((has_positions or len(mask) < len(features) == mask.numel()) and not mask.all() for mask in masks):
             cure = "Give the head a tensor of the shape (sample, position, feature), with the positions of the mask"
-            warn_once(f"MOON: the mask does not fit the input of the head, so any padding counts there. {cure}.")
+            warn_once(f"MOON: the mask does not fit the head's input; unless that is pooled, padding counts. {cure}.")
         return features.flatten(1)
 
     def list_masks(self, inputs: Inputs, targets: Any, ignored: int | None) -> list[torch.Tensor]:

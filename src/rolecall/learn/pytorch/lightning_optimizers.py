@@ -123,7 +123,8 @@ class Optimization:
         if not self._has_scheduler:
             if round > 1 and any(float(group.get("lr") or 0) != first for group, first in self._first_rates):
                 cure = "Return a scheduler from configure_optimizers, and give the builder keep_optimizer=True"
-                warn_once(f"{self._name} changes its learning rate by itself, which is reset in each round. {cure}.")
+                problem = "which restarts in each round unless it is computed from a buffer"
+                warn_once(f"{self._name} changes its learning rate by itself, {problem}. {cure}.")
             return
         if self._schedule is not None:
             if self._schedule.has_passed_its_end():

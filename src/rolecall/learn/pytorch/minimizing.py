@@ -70,7 +70,7 @@ class Minimization:
         self.is_additive = all(each.is_additive for each in self._adjusting)
         self.adds_terms = bool(mu) or any(each.is_additive for each in self._adjusting)
         self.has_terms = bool(mu or self.penalizing) or any(
-            each.is_additive and not _only_drops_gradients(each) for each in self._adjusting
+            each.is_additive and not hasattr(each, "_only_drops_gradients") for each in self._adjusting
         )
         """Whether anything is known to be added to the loss, directly or as its gradient."""
         self.may_move_unused = self.adds_terms and (bool(objectives) or start is not None)
@@ -155,9 +155,8 @@ class Minimization:
             gradients = {} if objective.is_additive else {name: parameters[name].grad for name in skipped}
             idle = {name for name, gradient in gradients.items() if gradient is None or not gradient.any()}
             given = {name: each for name, each in parameters.items() if name not in idle}
-            given = given if _only_drops_gradients(objective) else _densify(given)
             with self._drawing():
-                returned = cast(Any, objective).adjust_gradients(given, self.context)
+                returned = cast(Any, objective).adjust_gradients(_densify(given), self.context)
             if returned is not None:
                 where = f"{type(objective).__name__}.adjust_gradients"
                 raise CallerError(f"{where} returned a value, which has no effect. Change each `.grad` instead.")
@@ -167,10 +166,6 @@ class Minimization:
         if self._proximal.mu:
             held = {name: value for name, value in parameters.items() if name in self.context.received_parameters}
             self._proximal.adjust_gradients(_densify(held), self.context)
-
-
-def _only_drops_gradients(objective: Objective) -> bool:
-    return getattr(objective, "_only_drops_gradients", False)
 
 
 def _warn_of_untrained_fields(objective: Objective, net: nn.Module) -> None:
