@@ -140,3 +140,12 @@ def test_a_peers_first_report_has_the_time_of_its_work():
 
     run(dpsgd, 30, devices="edge", trainer=Timed)
     assert seconds[0] == pytest.approx(seconds[1], rel=0.2)
+
+
+def test_the_model_is_collected_from_the_shards_if_an_override_skips_its_base_class():
+    class Skipping(ssp.StaleSynchronousServer):
+        async def finish_round(self):
+            pass
+
+    one, two = (run(ps, coordinator=Skipping, shards=shards) for shards in (1, 2))
+    assert two.final == one.final and two.last("loss") < two.curve("loss")[0][1]

@@ -113,7 +113,7 @@ class Optimization:
         raise ConfigError("TorchModel", f"{self._name}'s scheduler {problem}", hint=_SCHEDULE_BY_ROUND)
 
     def note_rate(self, trainer: Any, *_: Any) -> None:
-        """Note whether the next batch is trained with a learning rate above 0."""
+        """Note whether the next batch is trained with a learning rate above 0, and the rates of the first."""
         groups = [group for each in trainer.optimizers for group in each.param_groups]
         self._has_rate |= any(group.get("lr") != 0 for group in groups)
         self._first_rates = self._first_rates or [(each, float(each.get("lr") or 0)) for each in groups]

@@ -176,6 +176,10 @@ class ShardCoordinator(rc.Extension, GradientServer):
 
     shards: rc.Group[ParameterShard] = rc.many()
     _is_in_round = False
+    _shared: Tensors
+    """The model that the shards were last given or read for."""
+    _has_stepped: bool
+    """Whether they have made a step since."""
 
     async def _prepare(self) -> None:
         await super()._prepare()
@@ -193,7 +197,7 @@ class ShardCoordinator(rc.Extension, GradientServer):
             self.logger.warning(text, len(self.params), len(names))
         parts = await merging(self, self.params, split_tensors, self.params, names)
         await self._all_shards.call_each(lambda shard: ParameterShard.load.bind(parts[shard]))
-        self._shared, self._has_stepped = self.params, False  # the model that the shards had last, and if it is old
+        self._shared, self._has_stepped = self.params, False
 
     @rc.task(resumable=True)
     async def run(self) -> None:
@@ -250,15 +254,14 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await super().after_job()
 
     async def finish_round(self) -> None:
-        self._has_collected = False
         await super().finish_round()
-        if not self._has_collected:
+        if self._has_stepped:  # an override has not called the base class, which collects it
             await self._collect_model()
 
     async def _collect_model(self) -> None:
         await self._share_changes()
         self.state.params = await self._read_shards()
-        self._shared, self._has_collected, self._has_stepped = self.params, True, False
+        self._shared, self._has_stepped = self.params, False
 
     async def _read_shards(self) -> Tensors:
         parts = await self._all_shards.call(ParameterShard.read)
