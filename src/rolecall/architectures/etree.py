@@ -45,6 +45,7 @@ from rolecall.architectures.base.tolerance import answered
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, added_later, with_default
 from rolecall.core.tensors import Tensors
+from rolecall.learn.merging import keep_parts
 
 __all__ = ("Adopted", "Cluster", "ETreeCoordinator", "LayerStages", "Relocated", "Reorganized", "app", "tree")
 
@@ -112,7 +113,7 @@ class ETreeCoordinator(RoundCoordinator, TreeKeeper):
         await self.before_round(round)
         await self.repair_tree(round)
         with nullcontext() if self.head_deadline_s is None else rc.deadline(self.head_deadline_s):
-            update = await self.root.train(params, round)
+            update = await self.root.train(keep_parts(params, self._round_start), round)
         if update.samples:
             self.log_means(round, "train", [update])
         else:

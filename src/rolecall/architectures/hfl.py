@@ -89,7 +89,7 @@ class Cell(Learner, TreeHead, GradientStepper):
     async def _train_step(self, params: Tensors, step: int, round: int) -> tuple[Tensors, dict[rc.RoleId, Gradient]]:
         """Return the model after a step, and the devices' results; their tensors are kept only where needed."""
         self._round = step
-        params = await self.prepare_download(params, step)
+        params = keep_parts(await self.prepare_download(params, step), params)
         devices = self._sample(self.with_assigned(self.devices), step)
         call = self.call_round(devices, GradientTrainer.gradient, params, step)
         if not self._accepts_mean():

@@ -8,7 +8,7 @@ import pytest
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedavg, fedbuff, ps, ssp
+from rolecall.architectures import dpsgd, etree, fedavg, fedbuff, ps, ssp
 from rolecall.learn import ClipNorm, LogisticRegression
 
 
@@ -32,9 +32,9 @@ class BeforeTest(ssp.StaleSynchronousServer):
         self.set_model(prune(self.params))
 
 
-def run(builder, rounds=6, engine="sim", **options):
+def run(builder, rounds=6, engine="sim", clients=3, **options):
     return rc.run_sync(
-        builder.app(LogisticRegression, "digits", clients=3, rounds=rounds, seed=1, **options), engine=engine
+        builder.app(LogisticRegression, "digits", clients=clients, rounds=rounds, seed=1, **options), engine=engine
     )
 
 
@@ -46,17 +46,53 @@ def test_a_change_of_the_model_reaches_the_shards(server, download, caplog):
     assert two.curve("loss") == one.curve("loss") and "set_model" not in caplog.text
 
 
-@pytest.mark.parametrize("limit", [100, 0.02])
-def test_a_change_within_a_round_keeps_the_steps_that_the_shards_have_made(limit, caplog):
-    class Clamping(ssp.StaleSynchronousServer):
-        async def after_job(self):
-            await super().after_job()
-            self.set_model(self.params.like(self.params.flat.clip(-limit, limit)))
+def clamp(params):
+    return params.like(params.flat.clip(-0.02, 0.02))
 
-    two, plain = run(ssp, coordinator=Clamping, shards=2).final, run(ssp, shards=2).final
-    assert caplog.text.count("`params` lacks") == 1
-    one = run(ssp, coordinator=Clamping).final
-    assert two == plain if limit == 100 else two.distance(one) < plain.distance(one) / 4
+
+class ThreeJobs(ssp.StaleSynchronousServer):
+    """For one worker, whose pushes have the same order with shards and without."""
+
+    def is_round_over(self):
+        return self.jobs_done == 3
+
+
+class AfterJob(ThreeJobs):
+    async def after_job(self):
+        await super().after_job()
+        self.set_model(clamp(self.params))
+
+
+class OnUpdate(ThreeJobs):
+    async def on_update(self, worker, update, staleness):
+        self.set_model(clamp(self.params))
+        await super().on_update(worker, update, staleness)
+
+
+class RollingBack(ThreeJobs):
+    async def finish_round(self):
+        if self.state.round == 2:
+            self.set_model(self.good)
+        await super().finish_round()
+        self.good = self.params
+
+
+@pytest.mark.parametrize("download", [None, "lossless"])
+@pytest.mark.parametrize("server", [AfterJob, OnUpdate, RollingBack])
+def test_a_change_within_a_round_is_the_same_with_shards(server, download, caplog):
+    one, two = (run(ssp, clients=1, coordinator=server, shards=shards, download=download) for shards in (1, 2))
+    assert two.final == one.final != run(ssp, clients=1, coordinator=ThreeJobs).final
+    assert "set_model" not in caplog.text
+
+
+def test_a_change_of_an_outdated_model_gets_a_warning(caplog):
+    class InBarrier(ssp.StaleSynchronousServer):
+        def is_round_over(self):
+            self.set_model(self.params)
+            return super().is_round_over()
+
+    run(ssp, coordinator=InBarrier, shards=2)
+    assert caplog.text.count("`set_model` discards") == 1
 
 
 @pytest.mark.parametrize(
@@ -65,6 +101,7 @@ def test_a_change_within_a_round_keeps_the_steps_that_the_shards_have_made(limit
         (ps, ssp.StaleSynchronousServer, {}),
         (ps, ssp.StaleSynchronousServer, {"shards": 2, "upload": "half"}),
         (fedavg, fedavg.Coordinator, {"transforms": [ClipNorm(0.1)]}),
+        (etree, etree.ETreeCoordinator, {"transforms": [ClipNorm(0.1)]}),
     ],
 )
 def test_a_rebuilt_model_that_is_given_to_a_round_keeps_its_statistics(builder, base, options):
@@ -74,6 +111,18 @@ def test_a_rebuilt_model_that_is_given_to_a_round_keeps_its_statistics(builder, 
 
     net = nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.BatchNorm1d(8), nn.Linear(8, 10))
     apps = [builder.app(net, "digits", clients=3, rounds=3, coordinator=each, **options) for each in (Rebuilding, base)]
+    rebuilt, plain = (rc.run_sync(app, engine="sim", seed=1).final for app in apps)
+    assert rebuilt == plain
+
+
+def test_a_model_that_is_rebuilt_for_the_download_keeps_its_statistics():
+    class Rebuilding(fedavg.Coordinator):
+        async def prepare_download(self, params, round):
+            return rc.Tensors(dict((await super().prepare_download(params, round)).items()))
+
+    net = nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.BatchNorm1d(8), nn.Linear(8, 10))
+    options = {"clients": 3, "rounds": 3, "transforms": [ClipNorm(0.1)]}
+    apps = [fedavg.app(net, "digits", coordinator=each, **options) for each in (Rebuilding, fedavg.Coordinator)]
     rebuilt, plain = (rc.run_sync(app, engine="sim", seed=1).final for app in apps)
     assert rebuilt == plain
 

@@ -203,7 +203,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
         with self.busy():
             for step in range(self.steps):
                 self._round = child_round = (round - 1) * self.steps + step + 1
-                params = await self.prepare_download(params, child_round)
+                params = keep_parts(await self.prepare_download(params, child_round), params)
                 with self._skipping_empty_round(child_round):
                     updates = await self._collect_updates(params, child_round)
                     params = check_own_merge(self, updates, await self.merged(updates, params))

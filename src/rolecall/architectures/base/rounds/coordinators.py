@@ -177,7 +177,8 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
             await self._await_member(self.clients, round)
             await self._await_lost_clients(round)
         chosen = await self._select(round)  # select
-        params = await self.prepare_download(keep_parts(params, self._round_start), round)  # download
+        params = keep_parts(params, self._round_start)
+        params = keep_parts(await self.prepare_download(params, round), params)  # download
         self._selected = self._drop_departed(chosen)
         with self._skipping_empty_round(round):
             sent, measured = await self._collect(self._selected, round, params)  # train > ... > on_server

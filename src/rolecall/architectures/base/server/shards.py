@@ -19,7 +19,6 @@ from rolecall import learn
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import extend_role
 from rolecall.architectures.base.host import merging, repeat_round, warn_once
-from rolecall.architectures.base.peers.peer import carried
 from rolecall.architectures.base.rounds.trees import derive_deadline
 from rolecall.architectures.base.server.gradients import GradientMean, GradientServer, make_gradient
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
@@ -176,8 +175,8 @@ class ShardCoordinator(rc.Extension, GradientServer):
 
     shards: rc.Group[ParameterShard] = rc.many()
     _is_in_round = False
-    _shared: Tensors
-    """The model that the shards were last given or read for."""
+    _shared: Tensors | None
+    """The model that the shards were last given or read for; None after `set_model`."""
     _has_stepped: bool
     """Whether they have made a step since."""
 
@@ -254,35 +253,39 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await super().after_job()
 
     async def finish_round(self) -> None:
-        await super().finish_round()
-        if self._has_stepped:  # an override has not called the base class, which collects it
+        if has_own_hook(type(self), "finish_round"):
             await self._collect_model()
+        await super().finish_round()
+        await self._share_changes()
+
+    def set_model(self, params: Tensors) -> None:
+        super().set_model(params)
+        self._shared = None  # it may be the model from before their steps
 
     async def _collect_model(self) -> None:
-        await self._share_changes()
-        self.state.params = await self._read_shards()
-        self._shared, self._has_stepped = self.params, False
-
-    async def _read_shards(self) -> Tensors:
-        parts = await self._all_shards.call(ParameterShard.read)
-        return await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
+        if self._has_stepped and self.params is self._shared:
+            parts = await self._all_shards.call(ParameterShard.read)
+            current = await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
+            if self.params is self._shared:  # else a background task has changed it meanwhile
+                self.state.params = self._shared = current
+                self._has_stepped = False
 
     async def _share_changes(self) -> None:
         """Give the shards a model that an override has changed."""
         if self.params is self._shared:
             return
         if self._has_stepped:
-            text = "with shards, `params` lacks the latest steps, so your change is added to them as a difference. %s."
-            warn_once(self, None, text, "Change the model in `finish_round`, after super()")
-            current = await self._read_shards()
-            self.state.params = await merging(self, current, carried, current, self._shared, self.params)
+            text = "`set_model` discards the latest steps of the shards, which `params` lacks. Call it in %s."
+            warn_once(self, None, text, "`on_update`, `after_job` or `finish_round`")
+        self._shared, self._has_stepped = self.params, False
         parts = await merging(self, self.params, split_tensors, self.params, self._names)
         await self._all_shards.call_each(lambda shard: ParameterShard._replace_tensors.bind(parts[shard]))  # pyright: ignore[reportPrivateUsage]
-        self._shared, self._has_stepped = self.params, False
 
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         whole = self._needs_whole_gradients()
         await super()._send_jobs({who: structs.replace(job, bypasses_shards=whole) for who, job in jobs.items()})
+        if has_own_hook(type(self), "on_update", "after_job"):  # they may read or change the model
+            await self._collect_model()
 
     async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> None:
         await self._share_changes()
