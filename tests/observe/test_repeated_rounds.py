@@ -462,3 +462,22 @@ def test_a_routine_that_repeats_only_its_baseline_keeps_the_rounds_that_it_skips
     app = rc.App(name="skips", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
     history = rc.run_sync(rc.with_policy(app, "rerun", snapshot_every=100, backoff_s=0.01), engine="sim")
     assert failed and {round for round, _ in history.curve("loss")} == {*range(7)}
+
+
+def test_a_baseline_after_a_safe_point_does_not_undo_the_rounds_that_are_skipped():
+    on_disk, failed = set(), []
+
+    class Loop(rc.Role):
+        @rc.task(resumable=True)
+        async def run(self) -> None:
+            for round in [0, *sorted({*range(1, 7)} - on_disk)]:
+                await self.safe_point()
+                on_disk.add(round)
+                self.log(round=round, loss=1 / (round + 1))
+            if not failed:
+                failed.append(self.id)
+                raise OSError("the export fails once")
+
+    app = rc.App(name="skips", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
+    history = rc.run_sync(rc.with_policy(app, "rerun", snapshot_every=100, backoff_s=0.01), engine="sim")
+    assert failed and {round for round, _ in history.curve("loss")} == {*range(7)}

@@ -380,9 +380,19 @@ def test_qfedavg_says_that_it_does_not_know_the_modules_rate(lit, caplog):
 
 
 @pytest.mark.parametrize(
-    ("how", "text"), [("setup", "rises again"), ("hook", "changes its learning rate"), ("long", ""), ("fixed", "")]
+    ("how", "text"),
+    [
+        ("setup", "rises again"),
+        ("subclass", "rises again"),
+        ("hook", "changes its learning rate"),
+        ("long", ""),
+        ("fixed", ""),
+    ],
 )
 def test_a_rate_that_cannot_continue_as_in_one_training_gets_a_warning(lit, how, text, caplog):
+    class Cosine(torch.optim.lr_scheduler.CosineAnnealingLR):
+        pass
+
     class Scheduled(lit.LightningModule):
         def __init__(self):
             super().__init__()
@@ -399,6 +409,8 @@ def test_a_rate_that_cannot_continue_as_in_one_training_gets_a_warning(lit, how,
 
         def configure_optimizers(self):
             optimizer = torch.optim.SGD(self.parameters(), 0.1)
+            if how == "subclass":
+                return [optimizer], [Cosine(optimizer, 2)]
             if how in ("hook", "fixed"):
                 return optimizer
             return [optimizer], [torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.length)]

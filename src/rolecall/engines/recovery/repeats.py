@@ -60,8 +60,10 @@ class _Attempt:
     def is_before(self, logged: _Logged) -> bool:
         """Return whether this attempt has yet to reach a metric of an earlier one, and so has not skipped it."""
         role, leader = logged.metric.role, self.leader
-        if self.has_returned and not self.has_stopped_early and not (self.repeated and self.is_at_safe_point):
-            return False  # only a loop that has gone back to a safe point and repeated rounds has undone the later ones
+        # Only a loop that has gone back to a safe point and repeated more than a baseline has undone the later rounds.
+        has_gone_back = self.is_at_safe_point and any(each.round > 0 for each in self.repeated.values())
+        if self.has_returned and not (self.has_stopped_early or has_gone_back):
+            return False
         if not self.repeated and (leader in self.new_rounds or not self.is_at_safe_point):
             return False  # nothing shows that it takes the same way again
         own, led = self.repeated.get(role), self.repeated.get(leader)

@@ -70,7 +70,7 @@ class Minimization:
         self.is_additive = all(each.is_additive for each in self._adjusting)
         self.adds_terms = bool(mu) or any(each.is_additive for each in self._adjusting)
         self.has_terms = bool(mu or self.penalizing) or any(
-            each.is_additive and not hasattr(each, "_only_drops_gradients") for each in self._adjusting
+            each.is_additive and not getattr(each, "_only_drops_gradients", False) for each in self._adjusting
         )
         """Whether anything is known to be added to the loss, directly or as its gradient."""
         self.may_move_unused = self.adds_terms and (bool(objectives) or start is not None)

@@ -46,7 +46,8 @@ class ResumedSchedule:
     def has_passed_its_end(self) -> bool:
         """Return whether a cosine schedule has gone beyond `T_max` by continuing from an earlier round."""
         parts = (part for each in self._schedulers for part in getattr(each, "_schedulers", [each]))
-        cosines = (part for part in parts if type(part) is torch.optim.lr_scheduler.CosineAnnealingLR)
+        formula = torch.optim.lr_scheduler.CosineAnnealingLR.get_lr
+        cosines = (part for part in parts if getattr(type(part), "get_lr", None) is formula)
         return self.has_resumed and any(part.last_epoch > part.T_max + 1 for part in cosines)  # the last is unused
 
     def _read(self) -> list[tuple[Any, list[dict[str, Any]]]]:
