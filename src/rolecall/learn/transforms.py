@@ -5,10 +5,11 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections.abc import Sequence
-from typing import ClassVar, Final, Literal, TypeAlias, get_args
+from typing import Any, ClassVar, Final, Literal, TypeAlias, get_args
 
 import numpy as np
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import check_number, option
 from rolecall.core.tensors import Tensors
@@ -92,11 +93,12 @@ class _Attack(Transform):
     sign: ClassVar[int] = 1
 
     def __post_init__(self) -> None:
-        given: object = self.clients
-        if isinstance(given, str | int) or not self.clients:
+        given: Any = self.clients
+        given = given.tolist() if hasattr(given, "tolist") else given  # as from rng.choice
+        if isinstance(given, str | int) or not given:
             hint = 'Give a list of names or of numbers from 1, such as ["client1", "client2"] or [1, 2]'
             raise ConfigError(type(self).__name__, f"clients is {given!r}", hint=hint)
-        self.clients = list(self.clients)
+        self.clients = list(given)
         check_number(self, "factor", self.factor, "Give a finite number")
 
     def on_client(self, change: Tensors, context: TransformContext) -> Tensors:
@@ -122,18 +124,30 @@ def is_same_client(chosen: str | int, node: str) -> bool:
 
 
 def name_chosen_clients(transform: Transform, names: Sequence[str]) -> Transform:
-    """Return a packaged attack with each number replaced by the name at that position; other transforms as they are."""
-    if not isinstance(transform, _Attack) or not names:
+    """Return a transform whose packaged attacks have each number replaced by the name at that position."""
+    if not names or not list_chosen_clients([transform]):
         return transform
     named, by_number = copy.copy(transform), dict(enumerate(names, 1))
-    for chosen in transform.clients:
-        if not isinstance(chosen, str) and chosen not in by_number:
+    for field, parts in _find_parts(transform).items():
+        found, given = [name_chosen_clients(each, names) for each in parts], getattr(transform, field)
+        vars(named)[field] = found[0] if isinstance(given, Transform) else found
+    if isinstance(named, _Attack):
+        if odd := [chosen for chosen in named.clients if not isinstance(chosen, str) and chosen not in by_number]:
             hint = f"Give a site's name, or its position in clients=, from 1 to {len(names)}"
-            raise ConfigError("transforms", f"there is no client {chosen!r}", hint=hint)
-    named.clients = [chosen if isinstance(chosen, str) else by_number[chosen] for chosen in transform.clients]
+            raise ConfigError("transforms", f"there is no client {odd[0]!r}", hint=hint)
+        named.clients = [chosen if isinstance(chosen, str) else by_number[chosen] for chosen in named.clients]
     return named
 
 
 def list_chosen_clients(transforms: Sequence[Transform]) -> list[str | int]:
-    """Return the clients that the packaged attacks among these transforms name."""
-    return [client for each in transforms if isinstance(each, _Attack) for client in each.clients]
+    """Return the clients that the packaged attacks among these transforms, or in their fields, name."""
+    own = [client for each in transforms if isinstance(each, _Attack) for client in each.clients]
+    inner = [part for each in transforms for parts in _find_parts(each).values() for part in parts]
+    return [*own, *list_chosen_clients(inner)] if inner else own
+
+
+def _find_parts(transform: Transform) -> dict[str, list[Transform]]:
+    """Return the transforms that another wraps, by the argument that holds one or a list of them."""
+    fields = ((name, vars(transform).get(name)) for name in signature_of(type(transform)).parameters)
+    lists: dict[str, Any] = {name: value if isinstance(value, list | tuple) else [value] for name, value in fields}
+    return {name: [*parts] for name, parts in lists.items() if parts and all(isinstance(p, Transform) for p in parts)}

@@ -218,10 +218,9 @@ def dpsgd(features, params, nodes, neighbours):
         estimates = estimates + [top_k(gap) for gap in models - estimates]
         following = []
         for i, (node, own) in enumerate(zip(nodes, models, strict=True)):
-            gaps = [node.transform("on_server", sent[j] - own, round, nodes[j].node) for j in neighbours[i]]
+            start = own if "rule" in features else sent[i]  # its own rounded model preserves the mean of all
+            gaps = [node.transform("on_server", sent[j] - start, round, nodes[j].node) for j in neighbours[i]]
             mixed = node.combine([np.zeros_like(own), *gaps], weights[i, [i, *neighbours[i]]])
-            if "rule" not in features:  # it subtracts its own rounded model, so that the mean of all is preserved
-                mixed = mixed + (1 - weights[i, i]) * (own - sent[i])
             if "choco" in features:
                 mixed = GAMMA * (weights[i] @ estimates - estimates[i])
             trained = node.train(own, node.next_batches(round), round)

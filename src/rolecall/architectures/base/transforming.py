@@ -38,7 +38,16 @@ class Transforming(rc.Extension):
     """Extends a role whose class lists `transform_stages`: holds the transforms, and their state."""
 
     update_transforms: list[Transform] = rc.element()
+    built_stages: list[str] | None = rc.element(optional=True)
+    """The stages for which the builder has extended roles."""
     transform_state = OptionalState(TransformState)
+
+    def _check_elements(self) -> None:
+        super()._check_elements()
+        for each in self.update_transforms if self.built_stages else ():
+            if added := set(each.list_stages()).difference(self.built_stages or ()):
+                problem = f"the stage `{min(added)}` of {type(each).__name__} was chosen after building"
+                raise ConfigError("transforms", problem, hint="Build the application again")
 
     def _apply_transforms(self, stage: Stage, change: Tensors, step: int, is_own: bool, **known: Any) -> Tensors:
         mark_applied(self, stage)

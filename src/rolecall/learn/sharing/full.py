@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TypeVar
 
 import numpy as np
 
@@ -13,6 +14,7 @@ from rolecall.learn.codecs.base import Codec, Encoded, decode_update, encode_upd
 from rolecall.learn.codecs.vectors import hold, join_tensors, plan_of
 from rolecall.learn.sharing.base import SharingNeeds, SharingState, average, check_finite
 
+Key = TypeVar("Key")
 _EXACT: tuple[Part, ...] = ("statistics", "counter")
 _SENT: tuple[Part, ...] = ("trained", *_EXACT)
 
@@ -62,8 +64,24 @@ class Full:
         self, params: Tensors, received: Mapping[str, Tensors], weights: Mapping[str, float], state: SharingState
     ) -> tuple[Tensors, SharingState]:
         mean = average(params.only(*_SENT), received, weights)
-        if "error" in state:
-            plan = plan_of(mean.spec)
-            theirs = float(sum(weights[sender] for sender in received))
-            mean = plan.assemble(plan.vector(mean) + theirs * state["error"].flat, base=mean)
-        return params.replace(mean), {name: kept for name, kept in state.items() if name != "error"}
+        theirs = float(sum(weights[sender] for sender in received))
+        return params.replace(_add_error(mean, state, theirs)), _drop_error(state)
+
+
+def add_own_rounding(received: Mapping[Key, Tensors], state: SharingState) -> tuple[dict[Key, Tensors], SharingState]:
+    """Add the node's rounding error to each decoded model, and return a state with which `merge` does not add it again.
+
+    Their differences from the node's model are then `Q(x_j) - Q(x)`, which a transform can scale or clip.
+    """
+    return {sender: _add_error(model, state, 1.0) for sender, model in received.items()}, _drop_error(state)
+
+
+def _add_error(model: Tensors, state: SharingState, weight: float) -> Tensors:
+    if "error" not in state:
+        return model
+    plan = plan_of(model.spec)
+    return plan.assemble(plan.vector(model) + weight * state["error"].flat, base=model)
+
+
+def _drop_error(state: SharingState) -> SharingState:
+    return {name: kept for name, kept in state.items() if name != "error"}

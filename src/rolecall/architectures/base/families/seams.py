@@ -98,7 +98,8 @@ def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App
         if wanted.keys().isdisjoint(own):
             return spec
         applied.update(own)
-        return extend_role(spec, Transforming, update_transforms=rc.ElementSpec(value=transforms))
+        stages = rc.ElementSpec(value=sorted(wanted))
+        return extend_role(spec, Transforming, update_transforms=rc.ElementSpec(value=transforms), built_stages=stages)
 
     roles = {nodes: {name: extend(nodes, spec) for name, spec in specs.items()} for nodes, specs in app.roles.items()}
     for stage in wanted.keys() - applied:

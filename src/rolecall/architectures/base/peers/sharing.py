@@ -24,6 +24,7 @@ from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
 from rolecall.learn.merging import InvalidUpdate
 from rolecall.learn.privacy import make_secure
 from rolecall.learn.sharing import Choco, Full, Sharing, SharingState, check_sharing, decode_shared, make_sharing
+from rolecall.learn.sharing.full import add_own_rounding
 
 AnySharing: TypeAlias = Sharing | Codec | str | None
 Received: TypeAlias = Mapping[rc.RoleId, Any]
@@ -105,6 +106,8 @@ class SharingRole(Tolerant):
         self._has_merged = True
         known: dict[str, Any] = {"round": round + 1, "samples": 1, "step": step, "is_own": True}
         if has_transforms(self, "on_server"):
+            if (state := self._next_sharing_state) and isinstance(self._get_sharing(), Full):
+                received, self._next_sharing_state = await merging(self, own, add_own_rounding, received, state)
             received = dict(received)
             for who, model in received.items():
                 start = own.select({name: name for name in model})  # a sharing method omits frozen tensors
