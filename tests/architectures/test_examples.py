@@ -54,6 +54,31 @@ def test_other_shapes_must_be_declared_and_exclude_what_subtracts_the_model(monk
             fedavg.app(learn.MLP, "digits", aggregator=example.CornerAggregator, **{word: value})
 
 
+def test_clipping_is_refused_if_an_aggregator_for_other_shapes_is_put_in_later(monkeypatch):
+    example = load("heterofl", monkeypatch)
+    model, narrow = (rc.ElementSpec(factory=example.make_model, options={"width": width}) for width in (64, 16))
+    app = fedavg.app(model, "digits", trainer=example.NarrowTrainer, clients=2, transforms=[learn.ClipNorm()])
+    app = rc.replace(rc.replace(app, "client1/trainer", model=narrow), "server/aggregator", example.CornerAggregator)
+    with pytest.raises(ApplicationFailed, match=r"transforms: .* other shapes"):
+        rc.run_sync(app, engine="sim")
+
+
+def test_updates_of_other_shapes_work_with_what_acts_on_the_merged_model(monkeypatch):
+    example = load("heterofl", monkeypatch)
+
+    def run(**options):
+        model, narrow = (rc.ElementSpec(factory=example.make_model, options={"width": width}) for width in (64, 16))
+        roles = {"trainer": example.NarrowTrainer, "aggregator": example.CornerAggregator}
+        app = fedavg.app(model, "digits", clients=2, rounds=1, seed=1, **roles, **options)
+        return rc.run_sync(rc.replace(app, "client1/trainer", model=narrow), engine="sim").final
+
+    start = run(lr=0.0)
+    step = run() - start
+    assert run(optimizer=learn.FedAvgM(lr=0.5)).allclose(start + step * 0.5, atol=1e-6)
+    clipped = run(transforms=[learn.ClipNorm(0.01, on="result")])
+    assert clipped.allclose(start + step * (0.01 / step.norm()), atol=1e-6)
+
+
 def test_vertical_learning_equals_one_network_on_all_columns(monkeypatch):
     example = load("vertical", monkeypatch)
     history = rc.run_sync(example.build(rounds=2), engine="sim", verify_messages=True)

@@ -138,6 +138,9 @@ class Tolerant(rc.Role):
         received = {who: await self._receive_result(who, sent, like, round) for who, sent in replies.items()}
         good, invalid = await self.compute(split_updates, received, like, cost=0)
         if invalid and await self._accepts_other_shapes():
+            if has_transforms(self, "on_server"):  # the builder refuses it, but `rc.replace` can put such a role in
+                problem = "`on_server` needs an update's difference from the model, and updates may have other shapes"
+                raise rc.errors.ConfigError("transforms", problem, hint="Transform `on_result`, or remove it")
             good, invalid = await self.compute(_split_by_own_shapes, received, like, cost=0)
         problems = {who: self.fault(sent, like) for who, sent in good.items()}
         invalid |= {who: InvalidUpdate(who, problem) for who, problem in problems.items() if problem is not None}

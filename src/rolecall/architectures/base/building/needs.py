@@ -33,7 +33,7 @@ _REASONS: Final[Mapping[str, str]] = {
     "all_replies": "reads all replies of a round at once",
 }
 _ONLY_PARTS: Final = "needs each neighbour's model, and gets only parts or differences"
-_CHANGE_OF_MODEL: Final = ("upload", "download", "transforms", "optimizer")
+_CHANGE_OF_MODEL: Final = ("upload", "download", "transforms")
 """The keywords whose parts compute with an update's difference from the model."""
 
 
@@ -61,6 +61,8 @@ def _find_hidden(part: Any, word: str) -> dict[str, str]:
     """Return what the value of the keyword `word` hides, each with the reason to refuse a part that needs it."""
     if word == "sharing":
         return {} if isinstance(part, Full) else dict.fromkeys(("all_updates", "single_updates"), _ONLY_PARTS)
+    if isinstance(part, Transform) and part.list_stages() == ["on_result"]:
+        return {}
     hidden = getattr(part, "hides", ("other_shapes",) if word in _CHANGE_OF_MODEL else ())
     return {need: reason for need, reason in _REASONS.items() if need in hidden}
 
