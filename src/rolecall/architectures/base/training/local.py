@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -129,7 +129,7 @@ async def train_locally(
     batch_size: int,
     epochs: int = 1,
     steps: range | None = None,
-    also: learn.Objective | None = None,
+    also: Sequence[learn.Objective] = (),
     **settings: Any,
 ) -> LocallyTrained:
     """Train in a worker thread, for `epochs` or on the batches `steps`; `settings` are those of `learn.train`.

@@ -174,6 +174,8 @@ class Trainer(Learner, LocalTester):
     activate_on_call: ClassVar[bool] = True
     mu = 0.0
     control: Tensors | None = None
+    own_objective: learn.Objective | None = None
+    """An objective of this client alone, which applies after those of `objective=`. Assign it before each training."""
     _phase_objective: learn.Objective | None = None
     """An objective of the algorithm that applies after the user's."""
     round = 1
@@ -266,7 +268,7 @@ class Trainer(Learner, LocalTester):
             keep_optimizer=self.keep_optimizer,
             memory=memory,
             control=self.control,
-            also=self._phase_objective,
+            also=[each for each in (self.own_objective, self._phase_objective) if each is not None],
         )
         self.steps_made, self._layer_steps = found.steps, found.layer_steps
         self._samples_read = (self._samples_read or 0) + found.samples_read
