@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +33,18 @@ else:  # runs without data need no numpy
 logger = logging.getLogger(__name__)
 
 _COSTS = ("time_s", "samples", "bytes")
+
+
+def _select_other_models(app: App, roles: Collection[str]) -> Iterator[str]:
+    """Yield those of these roles whose element `model` is built otherwise than the first of the application."""
+    made: dict[str, object] = {}
+    for nodes, specs in app.roles.items():
+        for name, spec in specs.items():
+            if (model := spec.elements.get("model")) is not None:
+                made[f"{nodes}/{name}"] = model.class_, model.factory, id(model.value), repr(model.options)
+    first = next(iter(made.values()), None)
+    for pattern in (pattern for pattern, each in made.items() if each != first):
+        yield from (role for role in roles if matches(pattern, role))
 
 
 class History(msgspec.Struct, kw_only=True):
@@ -89,7 +101,13 @@ class History(msgspec.Struct, kw_only=True):
         for role, state in states.items():
             nodes.setdefault(role.home, {})[role] = state
         found = {role: own_model(nodes[role.home], role, self.final, self.tied_names) for role in states}
-        return {role: model for role, model in found.items() if model is not None}
+        models: dict[str, Tensors] = {role: model for role, model in found.items() if model is not None}
+        for role in map(RoleId, _select_other_models(self.app, models)):
+            if len(own_model(nodes[role.home], role, Tensors({}), self.tied_names) or ()) < len(models[role]):
+                text = "history.models: %s has its own element `model`, and gets the other layers of history.final. %s."
+                logger.warning(text, role, "If its frozen layers or its shapes differ, load only the layers it trains")
+                break
+        return models
 
     @property
     def main_metric(self) -> str | None:

@@ -119,3 +119,33 @@ class OwnLoop(fedavg.Coordinator):
 def test_a_coordinator_with_a_loop_of_its_own_is_counted_by_its_safe_points(crash):
     app = msgspec.structs.replace(build(fedavg, coordinator=OwnLoop), start="server/coordinator.fit")
     assert read_checkpoint(crash(app)[2] / "best-checkpoint.safetensors").round == 4
+
+
+@pytest.mark.parametrize("is_testing", [True, False])
+@pytest.mark.parametrize("resume", ["failed", "last"])
+def test_a_failed_round_that_is_combined_twice_gets_a_warning(resume, is_testing, tmp_path, caplog):
+    failed = []
+
+    def fail_once(round):
+        if round == 3 and not failed:
+            failed.append(round)
+            raise MemoryError
+
+    class Failing(fedavg.Coordinator):
+        async def ask(self, chosen, round, params):
+            fail_once(None if is_testing else round)
+            return await super().ask(chosen, round, params)
+
+        async def after_round(self, round, params):
+            fail_once(round)
+            await super().after_round(round, params)
+
+    app = fedavg.app(
+        LogisticRegression, "digits", clients=2, rounds=4, seed=1, optimizer="fedavgm", coordinator=Failing
+    )
+    with pytest.raises(rc.errors.ApplicationFailed):
+        rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=1)
+    resumed = rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume=resume)
+    is_twice = is_testing and resume == "failed"
+    assert caplog.text.count("round 3 had been combined") == is_twice
+    assert (resumed.final == rc.run_sync(app, engine="sim").final) != is_twice

@@ -6,12 +6,14 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+import torch
 from msgspec.structs import replace
+from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, dpsgd, etree, fedavg, fedsgd, gossip, hfl, wagma
+from rolecall.architectures import adpsgd, dpsgd, etree, fedavg, fedsgd, gossip, hfl, local_only, wagma
 from rolecall.core.randomness import seed_for
-from rolecall.learn import FedAdam
+from rolecall.learn import FedAdam, TorchModel
 from tests.architectures.kinds import ring_allreduce
 from tests.architectures.small import regression, shares
 
@@ -106,3 +108,16 @@ def test_the_best_model_has_the_frozen_layers_too() -> None:
     history = rc.run_sync(fedavg.app(module, "digits", clients=2, rounds=2, seed=1))
     assert history.best is not None and list(history.best) == list(module.state_dict())
     assert (history.best["1.weight"] == module[1].weight.numpy()).all()
+
+
+@pytest.mark.parametrize("backbone", [0, 1])
+def test_a_client_with_another_model_is_named_if_it_gets_the_servers_layers(backbone, caplog):
+    def make(backbone=0):
+        torch.manual_seed(backbone)
+        return TorchModel(nn.Sequential(nn.Flatten(), nn.Linear(64, 8).requires_grad_(False), nn.Linear(8, 10)))
+
+    app = local_only.app(rc.ElementSpec(factory=make), "digits", clients=2, rounds=1, seed=1)
+    if backbone:
+        app = rc.replace(app, "client2/trainer", model=rc.ElementSpec(factory=make, options={"backbone": 1}))
+    assert "1.weight" in rc.run_sync(app, engine="sim").models["client2/trainer"]
+    assert caplog.text.count("history.models: client2/trainer") == backbone and "models: client1" not in caplog.text
