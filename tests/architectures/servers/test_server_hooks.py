@@ -82,17 +82,30 @@ class RollingBack(ThreeJobs):
 def test_a_change_within_a_round_is_the_same_with_shards(server, download, caplog):
     one, two = (run(ssp, clients=1, coordinator=server, shards=shards, download=download) for shards in (1, 2))
     assert two.final == one.final != run(ssp, clients=1, coordinator=ThreeJobs).final
-    assert "set_model" not in caplog.text
+    assert "`params` lacks" not in caplog.text
 
 
-def test_a_change_of_an_outdated_model_gets_a_warning(caplog):
+def test_a_change_of_an_outdated_model_keeps_the_steps_and_gets_a_warning(caplog):
     class InBarrier(ssp.StaleSynchronousServer):
         def is_round_over(self):
             self.set_model(self.params)
             return super().is_round_over()
 
-    run(ssp, coordinator=InBarrier, shards=2)
-    assert caplog.text.count("`set_model` discards") == 1
+    assert run(ssp, coordinator=InBarrier, shards=2).final == run(ssp, shards=2).final
+    assert caplog.text.count("`params` lacks") == 1
+
+
+def test_an_extension_gets_the_current_model_at_the_end_of_a_round(caplog):
+    class Clamping(rc.Extension, ssp.StaleSynchronousServer):
+        async def finish_round(self):
+            self.set_model(clamp(self.params))
+            await super().finish_round()
+
+    def train(shards):
+        app = ssp.app(LogisticRegression, "digits", clients=1, rounds=3, seed=1, shards=shards)
+        return rc.run_sync(rc.replace(app, "server/coordinator", rc.RoleSpec(ThreeJobs, extensions=[Clamping]))).final
+
+    assert train(2) == train(1) and "`params` lacks" not in caplog.text
 
 
 @pytest.mark.parametrize(

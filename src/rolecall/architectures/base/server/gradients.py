@@ -99,9 +99,6 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
         await self._step_if_due()
         await self._collect_model()
 
-    async def _collect_model(self) -> None:
-        """Make `params` the current model, if other roles make the steps."""
-
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         await self._step_if_due()
         await super()._send_jobs(jobs)

@@ -220,6 +220,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
             await self.after_job()
             if is_deserted or self.is_round_over():
                 break
+        if has_own_hook(type(self), "finish_round"):
+            await self._collect_model()
         await self.finish_round()
         if not self._measured and not self.quorum:
             self._report_empty_round(round, "every job has failed")
@@ -231,6 +233,9 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self.log_means(round, "train", [update for _, update in self._measured], clients=len(self._selected))
         await self.after_round(round, self.params)
         return self.params
+
+    async def _collect_model(self) -> None:
+        """Make `params` the current model, if other roles make the steps."""
 
     async def _begin_round(self) -> None:
         self.jobs_done = 0

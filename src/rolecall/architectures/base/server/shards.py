@@ -19,6 +19,7 @@ from rolecall import learn
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.architecture import extend_role
 from rolecall.architectures.base.host import merging, repeat_round, warn_once
+from rolecall.architectures.base.peers.peer import carried
 from rolecall.architectures.base.rounds.trees import derive_deadline
 from rolecall.architectures.base.server.gradients import GradientMean, GradientServer, make_gradient
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
@@ -175,8 +176,8 @@ class ShardCoordinator(rc.Extension, GradientServer):
 
     shards: rc.Group[ParameterShard] = rc.many()
     _is_in_round = False
-    _shared: Tensors | None
-    """The model that the shards were last given or read for; None after `set_model`."""
+    _shared: Tensors
+    """The model that the shards were last given or read for."""
     _has_stepped: bool
     """Whether they have made a step since."""
 
@@ -253,31 +254,34 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await super().after_job()
 
     async def finish_round(self) -> None:
-        if has_own_hook(type(self), "finish_round"):
-            await self._collect_model()
         await super().finish_round()
-        await self._share_changes()
+        await self._collect_model()  # an override may not have called the base class
 
     def set_model(self, params: Tensors) -> None:
         super().set_model(params)
-        self._shared = None  # it may be the model from before their steps
+        if self._has_stepped:  # also for the very model that the shards have started from, as in a rollback
+            self._warn_of_outdated_model()
+
+    def _warn_of_outdated_model(self) -> None:
+        text = "with shards, `params` lacks the latest steps, so your change is added to them as a difference. %s."
+        warn_once(self, None, text, "Change the model in `on_update`, `after_job` or `finish_round`")
 
     async def _collect_model(self) -> None:
-        if self._has_stepped and self.params is self._shared:
+        if self._has_stepped:
             parts = await self._all_shards.call(ParameterShard.read)
             current = await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
-            if self.params is self._shared:  # else a background task has changed it meanwhile
-                self.state.params = self._shared = current
-                self._has_stepped = False
+            if is_changed := self.params is not self._shared:
+                self._warn_of_outdated_model()
+            # Not in a thread: a background task could change the model meanwhile.
+            self.state.params = carried(current, self._shared, self.params) if is_changed else current
+            self._shared, self._has_stepped = current, False
 
     async def _share_changes(self) -> None:
         """Give the shards a model that an override has changed."""
         if self.params is self._shared:
             return
-        if self._has_stepped:
-            text = "`set_model` discards the latest steps of the shards, which `params` lacks. Call it in %s."
-            warn_once(self, None, text, "`on_update`, `after_job` or `finish_round`")
-        self._shared, self._has_stepped = self.params, False
+        await self._collect_model()
+        self._shared = self.params
         parts = await merging(self, self.params, split_tensors, self.params, self._names)
         await self._all_shards.call_each(lambda shard: ParameterShard._replace_tensors.bind(parts[shard]))  # pyright: ignore[reportPrivateUsage]
 
