@@ -19,11 +19,12 @@ from rolecall.app.spec import App, ElementSpec
 from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.errors import CallerError, list_some, nearest
 from rolecall.core.ids import RoleId, matches
+from rolecall.core.notices import warn_once
 from rolecall.core.records import Metric, Record, RoleFailure
 from rolecall.core.scores import SCORED_METRICS, TESTED_SAMPLES, average_metric, group_of, rank_group, suggest_metric
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.run_state import RunResult
-from rolecall.engines.node.models import own_model
+from rolecall.engines.node.models import declared_params, own_model, params_of
 
 if TYPE_CHECKING:
     from rolecall.learn import Preprocessing
@@ -36,15 +37,14 @@ _COSTS = ("time_s", "samples", "bytes")
 
 
 def _select_other_models(app: App, roles: Collection[str]) -> Iterator[str]:
-    """Yield those of these roles whose element `model` is built otherwise than the first of the application."""
+    """Return those of these roles whose element `model` is built otherwise than the first of the application."""
     made: dict[str, object] = {}
     for nodes, specs in app.roles.items():
         for name, spec in specs.items():
             if (model := spec.elements.get("model")) is not None:
                 made[f"{nodes}/{name}"] = model.class_, model.factory, id(model.value), repr(model.options)
     first = next(iter(made.values()), None)
-    for pattern in (pattern for pattern, each in made.items() if each != first):
-        yield from (role for role in roles if matches(pattern, role))
+    return (role for role in roles if made.get(role, first) != first)
 
 
 class History(msgspec.Struct, kw_only=True):
@@ -102,10 +102,14 @@ class History(msgspec.Struct, kw_only=True):
             nodes.setdefault(role.home, {})[role] = state
         found = {role: own_model(nodes[role.home], role, self.final, self.tied_names) for role in states}
         models: dict[str, Tensors] = {role: model for role, model in found.items() if model is not None}
+        shared = {name for state in states.values() for params in declared_params(state) for name in params}
         for role in map(RoleId, _select_other_models(self.app, models)):
-            if len(own_model(nodes[role.home], role, Tensors({}), self.tied_names) or ()) < len(models[role]):
-                text = "history.models: %s has its own element `model`, and gets the other layers of history.final. %s."
-                logger.warning(text, role, "If its frozen layers or its shapes differ, load only the layers it trains")
+            own = own_model(nodes[role.home], role, Tensors({}), self.tied_names) or ()
+            if models[role].keys() - {*own} - {*self.tied_names, *(() if params_of(states[role]) else shared)}:
+                problem = f"{role} has another element `model` than history.final came from, and gets layers of that"
+                warn_once(
+                    f"history.models: {problem}. If they differ from its own, load only the layers that it trains."
+                )
                 break
         return models
 

@@ -123,7 +123,7 @@ def test_a_coordinator_with_a_loop_of_its_own_is_counted_by_its_safe_points(cras
 
 @pytest.mark.parametrize("is_testing", [True, False])
 @pytest.mark.parametrize("resume", ["failed", "last"])
-def test_a_failed_round_that_is_combined_twice_gets_a_warning(resume, is_testing, tmp_path, caplog):
+def test_a_failure_says_which_checkpoint_continues_exactly(resume, is_testing, tmp_path, caplog):
     failed = []
 
     def fail_once(round):
@@ -145,7 +145,7 @@ def test_a_failed_round_that_is_combined_twice_gets_a_warning(resume, is_testing
     )
     with pytest.raises(rc.errors.ApplicationFailed):
         rc.run_sync(app, engine="sim", checkpoints=tmp_path, checkpoint_every=1)
+    assert 'can count twice. For an exact result, resume from "last"' in caplog.text
     resumed = rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume=resume)
     is_twice = is_testing and resume == "failed"
-    assert caplog.text.count("round 3 had been combined") == is_twice
     assert (resumed.final == rc.run_sync(app, engine="sim").final) != is_twice

@@ -119,5 +119,15 @@ def test_a_client_with_another_model_is_named_if_it_gets_the_servers_layers(back
     app = local_only.app(rc.ElementSpec(factory=make), "digits", clients=2, rounds=1, seed=1)
     if backbone:
         app = rc.replace(app, "client2/trainer", model=rc.ElementSpec(factory=make, options={"backbone": 1}))
-    assert "1.weight" in rc.run_sync(app, engine="sim").models["client2/trainer"]
+    history = rc.run_sync(app, engine="sim")
+    assert "1.weight" in history.models["client1/trainer"] and "1.weight" in history.models["client2/trainer"]
     assert caplog.text.count("history.models: client2/trainer") == backbone and "models: client1" not in caplog.text
+
+
+def test_a_client_with_other_settings_gets_the_shared_layers_without_a_warning(caplog):
+    net = nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.Linear(8, 10))
+    app = fedavg.app(TorchModel(net, local="2.*"), "digits", clients=2, rounds=1)
+    app = rc.replace(app, "client2/trainer", model=TorchModel(net, local="2.*", clip_norm=5.0))
+    assert (
+        "1.weight" in rc.run_sync(app, engine="sim").models["client2/trainer"] and "history.models" not in caplog.text
+    )

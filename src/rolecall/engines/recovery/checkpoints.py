@@ -68,6 +68,11 @@ _RELEASED_BYTES = 1 << 20
 
 _TEST_DATA = "the test data"
 
+_RESUME_FAILED = (
+    "checkpoints: to repeat only the round that has failed, resume from %s; what that round has already changed, such "
+    'as a server optimizer, can count twice. For an exact result, resume from "last" instead'
+)
+
 logger = logging.getLogger(__name__)
 
 
@@ -296,7 +301,7 @@ class Checkpoints:
             write_checkpoint(file, self._completed(checkpoint, self._best))
         except OSError as error:
             raise DataError(file, f"cannot be written: {error.strerror or error}") from error
-        logger.warning("checkpoints: to repeat only the round that has failed, resume from %s", file)
+        logger.warning(_RESUME_FAILED, file)
 
     def export(self, scratch: Path) -> tuple[str | None, dict[str, Path]]:
         """Return the name of the resumed checkpoint, and by name the files that a conductor elsewhere needs."""
@@ -319,7 +324,7 @@ class Checkpoints:
         aside = None if self._is_own else self._begin()
         failed = self.directory / _CHECKPOINT.format("failed")
         if (fetched / failed.name).exists():
-            logger.warning("checkpoints: to repeat only the round that has failed, resume from %s", failed)
+            logger.warning(_RESUME_FAILED, failed)
         elif (fetched / LAST_CHECKPOINT).exists():
             failed.unlink(missing_ok=True)
         for file in list(fetched.iterdir()):

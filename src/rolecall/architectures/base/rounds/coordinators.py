@@ -64,9 +64,7 @@ class RoundCoordinator(RoundHooks):
     _most_clients = _skipped_in_a_row = 0
     _round_start: Tensors | None = None
     """The model of the running round, before any override has rebuilt it."""
-    _combined_round = 0
-    """The last round whose updates were combined; beyond `state.round` only if the run has failed after that."""
-    _kept_in_snapshots: ClassVar[tuple[str, ...]] = ("_most_clients", "_skipped_in_a_row", "_combined_round")
+    _kept_in_snapshots: ClassVar[tuple[str, ...]] = ("_most_clients", "_skipped_in_a_row")
 
     rounds: int = options.ROUNDS
 
@@ -79,11 +77,6 @@ class RoundCoordinator(RoundHooks):
     async def run(self) -> None:
         """Run the remaining rounds."""
         params = self.state.params or self.model.parameters()
-        if self._combined_round == self.state.round + 1:
-            text = (
-                "round %d had been combined when the run failed, so a server optimizer or other state counts it twice"
-            )
-            self.logger.warning(f'{text}. For an exact result, resume from "last".', self._combined_round)
         self._deferred = DeferredWork(get_work_ahead_check(self)) if self._is_packaged() else None
         while self.state.round < self.rounds:
             if self._deferred is not None and not get_work_ahead_check(self)():
@@ -190,7 +183,6 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         with self._skipping_empty_round(round):
             sent, measured = await self._collect(self._selected, round, params)  # train > ... > on_server
             params = await self.merged(sent, params)  # combine > on_result > server optimizer
-            self._combined_round = round
             check_own_merge(self, sent, params)
             if measured is not None:
                 self.log_means(round, "train", measured, clients=len(measured))
