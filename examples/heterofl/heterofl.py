@@ -51,9 +51,7 @@ class CornerAggregator(fedavg.Aggregator):
                 total[corner(update.params[name])] += update.samples * update.params[name]
                 samples[corner(update.params[name])] += update.samples
             merged[name] = np.where(samples > 0, total / np.maximum(samples, 1), before).astype(before.dtype)
-        mean = params.replace(rc.Tensors(merged))  # which keeps buffers marked as such
-        whole = Update(mean, sum(update.samples for update in updates.values()))
-        return await super().merged({self.id: whole}, params)  # applies optimizer= and the transforms of the result
+        return params.replace(rc.Tensors(merged))  # which keeps buffers marked as such
 
 
 def build(rounds: int = 20) -> rc.App:

@@ -66,9 +66,14 @@ def test_clipping_is_refused_if_an_aggregator_for_other_shapes_is_put_in_later(m
 def test_updates_of_other_shapes_work_with_what_acts_on_the_merged_model(monkeypatch):
     example = load("heterofl", monkeypatch)
 
+    class Stepping(example.CornerAggregator):
+        async def merged(self, updates, params):
+            mean = learn.Update(await super().merged(updates, params), 1)
+            return await fedavg.Aggregator.merged(self, {self.id: mean}, params)
+
     def run(**options):
         model, narrow = (rc.ElementSpec(factory=example.make_model, options={"width": width}) for width in (64, 16))
-        roles = {"trainer": example.NarrowTrainer, "aggregator": example.CornerAggregator}
+        roles = {"trainer": example.NarrowTrainer, "aggregator": Stepping}
         app = fedavg.app(model, "digits", clients=2, rounds=1, seed=1, **roles, **options)
         return rc.run_sync(rc.replace(app, "client1/trainer", model=narrow), engine="sim").final
 

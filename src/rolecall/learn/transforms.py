@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Final, Literal, TypeAlias, get_args
 
 import numpy as np
 
-from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import check_number, option
 from rolecall.core.tensors import Tensors
@@ -125,29 +124,45 @@ def is_same_client(chosen: str | int, node: str) -> bool:
 
 def name_chosen_clients(transform: Transform, names: Sequence[str]) -> Transform:
     """Return a transform whose packaged attacks have each number replaced by the name at that position."""
-    if not names or not list_chosen_clients([transform]):
-        return transform
-    named, by_number = copy.copy(transform), dict(enumerate(names, 1))
-    for field, parts in _find_parts(transform).items():
-        found, given = [name_chosen_clients(each, names) for each in parts], getattr(transform, field)
-        vars(named)[field] = found[0] if isinstance(given, Transform) else found
-    if isinstance(named, _Attack):
-        if odd := [chosen for chosen in named.clients if not isinstance(chosen, str) and chosen not in by_number]:
-            hint = f"Give a site's name, or its position in clients=, from 1 to {len(names)}"
-            raise ConfigError("transforms", f"there is no client {odd[0]!r}", hint=hint)
-        named.clients = [chosen if isinstance(chosen, str) else by_number[chosen] for chosen in named.clients]
-    return named
+    by_number = dict(enumerate(names, 1))
+
+    def name(attack: _Attack) -> _Attack:
+        for chosen in attack.clients:
+            if not isinstance(chosen, str) and chosen not in by_number:
+                hint = f"Give a site's name, or its position in clients=, from 1 to {len(names)}"
+                raise ConfigError("transforms", f"there is no client {chosen!r}", hint=hint)
+        named = copy.copy(attack)
+        named.clients = [chosen if isinstance(chosen, str) else by_number[chosen] for chosen in attack.clients]
+        return named
+
+    return _replace_attacks(transform, name) if names else transform
 
 
 def list_chosen_clients(transforms: Sequence[Transform]) -> list[str | int]:
-    """Return the clients that the packaged attacks among these transforms, or in their fields, name."""
-    own = [client for each in transforms if isinstance(each, _Attack) for client in each.clients]
-    inner = [part for each in transforms for parts in _find_parts(each).values() for part in parts]
-    return [*own, *list_chosen_clients(inner)] if inner else own
+    """Return the clients that the packaged attacks among these transforms, or in their attributes, name."""
+    chosen: list[str | int] = []
+
+    def note(attack: _Attack) -> _Attack:
+        chosen.extend(attack.clients)
+        return attack
+
+    _replace_attacks([*transforms], note)
+    return chosen
 
 
-def _find_parts(transform: Transform) -> dict[str, list[Transform]]:
-    """Return the transforms that another wraps, by the argument that holds one or a list of them."""
-    fields = ((name, vars(transform).get(name)) for name in signature_of(type(transform)).parameters)
-    lists: dict[str, Any] = {name: value if isinstance(value, list | tuple) else [value] for name, value in fields}
-    return {name: [*parts] for name, parts in lists.items() if parts and all(isinstance(p, Transform) for p in parts)}
+def _replace_attacks(value: Any, replace: Callable[[_Attack], _Attack], outer: tuple[int, ...] = ()) -> Any:
+    """Return a value with each attack in it replaced; only the transforms and containers that change are copied."""
+    if isinstance(value, _Attack):
+        return replace(value)
+    if id(value) in outer or not (isinstance(value, Transform) or type(value) in (dict, list, tuple)):
+        return value
+    given: Any = vars(value) if isinstance(value, Transform) else value
+    parts: dict[Any, Any] = given if type(given) is dict else dict(enumerate(given))
+    found = {key: _replace_attacks(part, replace, (*outer, id(value))) for key, part in parts.items()}
+    if all(found[key] is part for key, part in parts.items()):
+        return value
+    if not isinstance(value, Transform):
+        return found if parts is value else type(value)(found.values())
+    changed = copy.copy(value)
+    vars(changed).update(found)
+    return changed

@@ -45,8 +45,16 @@ class From(Transform):
         return change
 
 
+class ByRound(Transform):
+    def __init__(self, attack):
+        self.plan, self.owner = {1: attack}, self
+
+    def on_client(self, change, context):
+        return self.plan[context.round].on_client(change, context)
+
+
 @pytest.mark.parametrize("names", [["site0", "site1", "site2"], ["alice", "bob", "carol"]])
-@pytest.mark.parametrize("wrap", [lambda each: From(1, each), lambda each: From(1, [From(1, each)])])
+@pytest.mark.parametrize("wrap", [lambda each: From(1, each), lambda each: From(1, [From(1, each)]), ByRound])
 def test_an_attack_inside_a_transform_has_the_same_clients(wrap, names):
     attack = Scale([1])
     wrapped, plain = (run(fedavg, clients=names, transforms=[each]).final for each in (wrap(attack), attack))
@@ -71,3 +79,10 @@ def test_a_stage_that_is_changed_after_building_is_refused(stage):
         (ConfigError, ApplicationFailed), match=f"`on_{stage}` of ClipNorm.*Build the application again"
     ):
         rc.run_sync(app, engine="sim")
+
+
+def test_a_peer_has_all_stages_so_they_may_change_after_building():
+    clip = ClipNorm(0.01)
+    app = dpsgd.app(MLP, "digits", clients=4, rounds=2, seed=1, transforms=[clip])
+    clip.on = "result"
+    assert rc.run_sync(app, engine="sim").final == run(dpsgd, 2, transforms=[ClipNorm(0.01, on="result")]).final

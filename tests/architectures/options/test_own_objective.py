@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import fedavg, fedrep
+from rolecall.architectures import dpsgd, fedavg, fedbuff, fedrep, fedsgd
 from rolecall.learn import Objective, ProximalTerm, TorchModel, Update
 
 
@@ -80,3 +80,33 @@ def test_it_applies_beside_the_objective_of_an_algorithm():
     options = {"trainer": Own}, {"objective": Pull(torch.ones(2))}, {}
     own, common, plain = (rc.run_sync(fedrep.app(make_net(), data, rounds=2, seed=1, **each)).final for each in options)
     assert own == common != plain
+
+
+@pytest.mark.parametrize(
+    ("builder", "role", "options"),
+    [
+        (fedsgd, "client*/trainer", {"objective": Objective()}),
+        (fedbuff, "client*/trainer", {}),
+        (dpsgd, "*/worker", {}),
+    ],
+)
+def test_other_roles_that_train_apply_it_too(builder, role, options):
+    data, pull = [make_data(at) for at in range(3)], Pull(torch.ones(2))
+
+    class Own(rc.Extension):
+        own_objective = (pull,)
+
+    def build(**options):
+        return builder.app(make_net(), data, test=data[0], rounds=2, seed=1, **options)
+
+    def extend(app):
+        base = next(spec.class_ for specs in app.roles.values() for name, spec in specs.items() if name in role)
+        return rc.replace(app, role, rc.RoleSpec(base, extensions=[Own]))
+
+    own, common, plain = (
+        rc.run_sync(app, engine="sim").final for app in (extend(build(**options)), build(objective=pull), build())
+    )
+    assert own == common != plain
+    if options:
+        with pytest.raises(rc.errors.ApplicationFailed, match="Also give objective="):
+            rc.run_sync(extend(build()), engine="sim")

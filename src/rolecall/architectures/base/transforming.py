@@ -38,14 +38,14 @@ class Transforming(rc.Extension):
     """Extends a role whose class lists `transform_stages`: holds the transforms, and their state."""
 
     update_transforms: list[Transform] = rc.element()
-    built_stages: list[str] | None = rc.element(optional=True)
-    """The stages for which the builder has extended roles."""
+    absent_stages: list[str] | None = rc.element(optional=True)
+    """The stages of the roles that the builder has not given the transforms."""
     transform_state = OptionalState(TransformState)
 
     def _check_elements(self) -> None:
         super()._check_elements()
-        for each in self.update_transforms if self.built_stages else ():
-            if added := set(each.list_stages()).difference(self.built_stages or ()):
+        for each in self.update_transforms if self.absent_stages else ():
+            if added := set(each.list_stages()).intersection(self.absent_stages or ()):
                 problem = f"the stage `{min(added)}` of {type(each).__name__} was chosen after building"
                 raise ConfigError("transforms", problem, hint="Build the application again")
 

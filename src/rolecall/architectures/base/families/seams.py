@@ -90,6 +90,12 @@ def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App
         return app
     applied: set[str] = set()
     clients: list[str] = []
+    elements = {"update_transforms": rc.ElementSpec(value=transforms)}
+    stages = (
+        getattr(role_class(spec), "transform_stages", ()) for each in app.roles.values() for spec in each.values()
+    )
+    if absent := {stage for own in stages if wanted.keys().isdisjoint(own) for stage in own}:
+        elements["absent_stages"] = rc.ElementSpec(value=sorted(absent))
 
     def extend(nodes: str, spec: rc.RoleSpec) -> rc.RoleSpec:
         own = getattr(role_class(spec), "transform_stages", ())
@@ -98,14 +104,15 @@ def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App
         if wanted.keys().isdisjoint(own):
             return spec
         applied.update(own)
-        stages = rc.ElementSpec(value=sorted(wanted))
-        return extend_role(spec, Transforming, update_transforms=rc.ElementSpec(value=transforms), built_stages=stages)
+        return extend_role(spec, Transforming, **elements)
 
     roles = {nodes: {name: extend(nodes, spec) for name, spec in specs.items()} for nodes, specs in app.roles.items()}
     for stage in wanted.keys() - applied:
         problem = f"no role of {app.name} has the stage `{stage}` of {type(wanted[stage]).__name__}"
         raise ConfigError("transforms", problem, hint="Use an architecture with a server, or transform `on_client`")
     for chosen in list_chosen_clients(transforms):
+        if sites and not isinstance(chosen, str):
+            continue  # `name_chosen_clients` has checked it
         if not any(is_same_client(chosen, node) or matches(node, str(chosen)) for node in clients):
             hint = f"Give names from {clients[0]} to {clients[-1]}, or their numbers"
             raise ConfigError("transforms", f"there is no client {chosen!r}", hint=hint)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -72,11 +72,12 @@ class Minimizing(rc.Extension):
 
 def use_objectives(role: rc.Role) -> list[learn.Objective]:
     """Return the objectives of a role, which the caller has to apply."""
+    own = list_objectives(getattr(role, "own_objective", None))
     if not isinstance(role, Minimizing):
-        return []
+        return own
     role.has_used_objectives = True
     _USED_IN_JOB.get(set()).add(role.id)
-    return [*list_objectives(role.algorithm_objective), *role.local_objective]
+    return [*list_objectives(role.algorithm_objective), *role.local_objective, *own]
 
 
 def require_objectives_used(role: rc.Role) -> None:
@@ -129,7 +130,7 @@ async def train_locally(
     batch_size: int,
     epochs: int = 1,
     steps: range | None = None,
-    also: Sequence[learn.Objective] = (),
+    also: learn.Objective | None = None,
     **settings: Any,
 ) -> LocallyTrained:
     """Train in a worker thread, for `epochs` or on the batches `steps`; `settings` are those of `learn.train`.
@@ -179,6 +180,9 @@ async def compute_gradient(
     gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=role.seed("batches"), round=round)
     cost = rc.Batches(count_samples(model, data, size).count_in(range(step, step + 1)) or 1, size)
     if not isinstance(role, Minimizing):
+        if use_objectives(role):
+            problem = f"{role.id} computes gradients, and has no `context.state` for it"
+            raise ConfigError("own_objective", problem, hint="Also give objective=Objective()")
         return await role.compute(computation(gradient, model, data), model, params, data, cost=cost)
     memory = role.objective_state.kept
     call = ObjectiveCall(use_objectives(role), round=round, lr=lr, memory=memory, received=role.training_start)

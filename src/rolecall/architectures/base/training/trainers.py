@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import ClassVar, Literal
 
@@ -174,7 +174,7 @@ class Trainer(Learner, LocalTester):
     activate_on_call: ClassVar[bool] = True
     mu = 0.0
     control: Tensors | None = None
-    own_objective: learn.Objective | None = None
+    own_objective: learn.Objective | Sequence[learn.Objective] | None = None
     """An objective of this client alone, which applies after those of `objective=`. Assign it before each training."""
     _phase_objective: learn.Objective | None = None
     """An objective of the algorithm that applies after the user's."""
@@ -268,7 +268,7 @@ class Trainer(Learner, LocalTester):
             keep_optimizer=self.keep_optimizer,
             memory=memory,
             control=self.control,
-            also=[each for each in (self.own_objective, self._phase_objective) if each is not None],
+            also=self._phase_objective,
         )
         self.steps_made, self._layer_steps = found.steps, found.layer_steps
         self._samples_read = (self._samples_read or 0) + found.samples_read
