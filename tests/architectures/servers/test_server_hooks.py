@@ -88,7 +88,7 @@ def test_a_change_within_a_round_is_the_same_with_shards(server, download, caplo
 def test_a_change_of_an_outdated_model_keeps_the_steps_and_gets_a_warning(caplog):
     class InBarrier(ssp.StaleSynchronousServer):
         def is_round_over(self):
-            self.set_model(self.params)
+            self.set_model(self.params * 1.0)
             return super().is_round_over()
 
     assert run(ssp, coordinator=InBarrier, shards=2).final == run(ssp, shards=2).final
@@ -211,3 +211,17 @@ def test_the_model_is_collected_from_the_shards_if_an_override_skips_its_base_cl
 
     one, two = (run(ps, coordinator=Skipping, shards=shards) for shards in (1, 2))
     assert two.final == one.final and two.last("loss") < two.curve("loss")[0][1]
+
+
+def test_a_warm_start_through_an_own_set_model_reaches_the_shards(caplog):
+    class Warm(ssp.StaleSynchronousServer):
+        async def setup(self):
+            await super().setup()
+            self.set_model(self.params.like(self.params.flat + 0.1), reason="warm")
+
+        def set_model(self, params, reason=None):
+            super().set_model(params)
+
+    one, two = (run(ps, coordinator=Warm, shards=shards).final for shards in (1, 2))
+    assert one == two != run(ps).final
+    assert caplog.text.count("override of `set_model`") == 1

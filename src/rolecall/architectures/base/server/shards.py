@@ -184,6 +184,8 @@ class ShardCoordinator(rc.Extension, GradientServer):
     async def _prepare(self) -> None:
         await super()._prepare()
         self._released: list[rc.RoleId] = []
+        if has_own_hook(type(self), "set_model"):
+            warn_once(self, None, "the steps of shards bypass its override of `set_model`. Use `after_job` instead.")
         if self.stepping.memory:
             self.logger.warning("shards now make the steps, so the optimizer state is reset")
             self.stepping.memory = None
@@ -257,21 +259,13 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await super().finish_round()
         await self._collect_model()  # an override may not have called the base class
 
-    def set_model(self, params: Tensors) -> None:
-        super().set_model(params)
-        if self._has_stepped:  # also for the very model that the shards have started from, as in a rollback
-            self._warn_of_outdated_model()
-
-    def _warn_of_outdated_model(self) -> None:
-        text = "with shards, `params` lacks the latest steps, so your change is added to them as a difference. %s."
-        warn_once(self, None, text, "Change the model in `on_update`, `after_job` or `finish_round`")
-
     async def _collect_model(self) -> None:
         if self._has_stepped:
             parts = await self._all_shards.call(ParameterShard.read)
             current = await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
             if is_changed := self.params is not self._shared:
-                self._warn_of_outdated_model()
+                text = "with shards, `params` lacks the latest steps, so your change is added as a difference. %s."
+                warn_once(self, None, text, "Change the model in `on_update`, `after_job` or `finish_round`")
             # Not in a thread: a background task could change the model meanwhile.
             self.state.params = carried(current, self._shared, self.params) if is_changed else current
             self._shared, self._has_stepped = current, False
