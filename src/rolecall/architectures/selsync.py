@@ -31,7 +31,7 @@ from rolecall.architectures.base.families.peers import TrainingSettings, prepare
 from rolecall.architectures.base.host import derive_data_seed, merging, warn_once
 from rolecall.architectures.base.peers.replicas import PeerState
 from rolecall.architectures.base.tolerance import has_own_hook
-from rolecall.architectures.base.training.local import count_samples
+from rolecall.architectures.base.training.local import count_samples, list_user_objectives
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.options import Configurable
@@ -176,7 +176,7 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
     def _has_step_hooks(self) -> bool:
         """Return whether the user's code makes a step more than a gradient and its application."""
         hooks = ("on_start", "on_end", *(["adjust_gradients"] if getattr(self.model, "clip_norm", None) else []))
-        objectives = getattr(self, "local_objective", ())
+        objectives = list_user_objectives(self)
         has_hook = any(overrides(each, hook) for each in objectives for hook in hooks)
         has_own_steps = has_own_hook(type(self), "run_steps")
         if not has_own_hook(type(self), "gradient", "try_gradient"):

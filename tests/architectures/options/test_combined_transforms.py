@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, epidemic, fedavg, gossip
+from rolecall.architectures import adpsgd, allreduce, cosgd, dpsgd, easgd, epidemic, fedavg, gossip
 from rolecall.core.errors import ApplicationFailed, ConfigError
 from rolecall.learn import MLP, ClipNorm, Scale, SignFlip, Transform
 
@@ -70,10 +70,13 @@ def test_attackers_may_be_an_array():
         SignFlip(np.array([]))
 
 
-@pytest.mark.parametrize("stage", ["client", "result"])
-def test_a_stage_that_is_changed_after_building_is_refused(stage):
-    clip = ClipNorm(0.01)
-    app = fedavg.app(MLP, "digits", clients=2, rounds=1, transforms=[clip, Times(1.0)])
+@pytest.mark.parametrize(
+    ("builder", "first", "stage"),
+    [(fedavg, "server", "client"), (fedavg, "server", "result"), (allreduce, "client", "server")],
+)
+def test_a_stage_that_is_changed_after_building_is_refused(builder, first, stage):
+    clip = ClipNorm(0.01, on=first)
+    app = builder.app(MLP, "digits", clients=2, rounds=1, transforms=[clip, ClipNorm(on=first)])
     clip.on = stage
     with pytest.raises(
         (ConfigError, ApplicationFailed), match=f"`on_{stage}` of ClipNorm.*Build the application again"

@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedavg, fedbuff, fedrep, fedsgd
+from rolecall.architectures import dpsgd, fedavg, fedbuff, fedrep, fedsgd, prsgd, selsync
 from rolecall.learn import Objective, ProximalTerm, TorchModel, Update
 
 
@@ -82,31 +82,49 @@ def test_it_applies_beside_the_objective_of_an_algorithm():
     assert own == common != plain
 
 
+class Shrink(Objective):
+    def on_end(self, net, context):
+        for parameter in net.parameters():
+            parameter.data *= 0.9
+
+
 @pytest.mark.parametrize(
-    ("builder", "role", "options"),
+    ("builder", "role", "objective", "options"),
     [
-        (fedsgd, "client*/trainer", {"objective": Objective()}),
-        (fedbuff, "client*/trainer", {}),
-        (dpsgd, "*/worker", {}),
+        (fedsgd, "client*/trainer", Pull(torch.ones(2)), {}),
+        (fedbuff, "client*/trainer", Pull(torch.ones(2)), {}),
+        (dpsgd, "*/worker", Pull(torch.ones(2)), {}),
+        (selsync, "*/worker", Shrink(), {}),
+        (prsgd, "*/worker", ProximalTerm(1.0), {"budget_s": 0.5, "devices": "edge"}),
     ],
 )
-def test_other_roles_that_train_apply_it_too(builder, role, options):
-    data, pull = [make_data(at) for at in range(3)], Pull(torch.ones(2))
+def test_other_roles_that_train_need_the_keyword_too(builder, role, objective, options):
+    data = [make_data(at) for at in range(3)]
 
     class Own(rc.Extension):
-        own_objective = (pull,)
+        own_objective = (objective,)
 
-    def build(**options):
-        return builder.app(make_net(), data, test=data[0], rounds=2, seed=1, **options)
+    def build(**more):
+        return builder.app(make_net(), data, test=data[0], rounds=2, seed=1, **options, **more)
 
     def extend(app):
         base = next(spec.class_ for specs in app.roles.values() for name, spec in specs.items() if name in role)
         return rc.replace(app, role, rc.RoleSpec(base, extensions=[Own]))
 
-    own, common, plain = (
-        rc.run_sync(app, engine="sim").final for app in (extend(build(**options)), build(objective=pull), build())
-    )
+    apps = extend(build(objective=Objective())), build(objective=objective), build(objective=Objective())
+    own, common, plain = (rc.run_sync(app, engine="sim").final for app in apps)
     assert own == common != plain
-    if options:
-        with pytest.raises(rc.errors.ApplicationFailed, match="Also give objective="):
-            rc.run_sync(extend(build()), engine="sim")
+    with pytest.raises(rc.errors.ApplicationFailed, match="Also give objective="):
+        rc.run_sync(extend(build()), engine="sim")
+
+
+def test_one_without_any_known_method_is_refused():
+    class Idle(Objective):
+        def loss(self, net):
+            return 0
+
+    class Own(fedavg.Trainer):
+        own_objective = Idle()
+
+    with pytest.raises(rc.errors.ApplicationFailed, match="Idle has no effect"):
+        rc.run_sync(fedavg.app(make_net(), [make_data(0)], rounds=1, trainer=Own), engine="sim")

@@ -39,7 +39,7 @@ class Transforming(rc.Extension):
 
     update_transforms: list[Transform] = rc.element()
     absent_stages: list[str] | None = rc.element(optional=True)
-    """The stages of the roles that the builder has not given the transforms."""
+    """The stages that no role has, and those of the roles that the builder has not given the transforms."""
     transform_state = OptionalState(TransformState)
 
     def _check_elements(self) -> None:

@@ -14,7 +14,7 @@ from rolecall.architectures.base.peers.catching_up import RejoiningReplica
 from rolecall.architectures.base.peers.matchmaking import Matchmaker
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.peers.replicas import NotFinite
-from rolecall.architectures.base.training.local import Minimizing
+from rolecall.architectures.base.training.local import Minimizing, list_user_objectives
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import split_memory
 from rolecall.learn.objectives import overrides
@@ -64,7 +64,7 @@ class CatchUpPeer(ElasticAllReduce, Peer):
             if isinstance(role, Minimizing):
                 role.training_start = None
         is_split = round == 0 and len(self.unreported) > first + 1
-        objectives = role.local_objective if is_split and isinstance(role, Minimizing) else ()
+        objectives = list_user_objectives(self) if is_split else ()
         if any(overrides(each, hook) for each in objectives for hook in ("on_start", "on_end")):
             text = "`on_start` and `on_end` of its objective run at each step. %s"
             self.logger.warning(text, "To run them once in a round, use prsgd without budget_s")

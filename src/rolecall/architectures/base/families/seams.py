@@ -19,7 +19,7 @@ from rolecall.learn import Trainable
 from rolecall.learn.objective_settings import apply_settings, read_settings
 from rolecall.learn.objectives import Objective, check_methods, require_support
 from rolecall.learn.part_names import read_objectives, read_transforms
-from rolecall.learn.transforms import Transform, is_same_client, list_chosen_clients, name_chosen_clients
+from rolecall.learn.transforms import STAGES, Transform, is_same_client, list_chosen_clients, name_chosen_clients
 
 
 class Seams(Configurable):
@@ -91,10 +91,10 @@ def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App
     applied: set[str] = set()
     clients: list[str] = []
     elements = {"update_transforms": rc.ElementSpec(value=transforms)}
-    stages = (
-        getattr(role_class(spec), "transform_stages", ()) for each in app.roles.values() for spec in each.values()
-    )
-    if absent := {stage for own in stages if wanted.keys().isdisjoint(own) for stage in own}:
+    classes = (role_class(spec) for specs in app.roles.values() for spec in specs.values())
+    stages = [getattr(each, "transform_stages", ()) for each in classes]
+    left_out = {stage for own in stages if wanted.keys().isdisjoint(own) for stage in own}
+    if absent := left_out | set(STAGES).difference(*stages):
         elements["absent_stages"] = rc.ElementSpec(value=sorted(absent))
 
     def extend(nodes: str, spec: rc.RoleSpec) -> rc.RoleSpec:

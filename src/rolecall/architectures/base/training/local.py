@@ -22,7 +22,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import computation, resolve_batch_size, training
-from rolecall.learn.objectives import ObjectiveCall, list_objectives
+from rolecall.learn.objectives import ObjectiveCall, check_methods, list_objectives
 
 _USED_IN_JOB = ContextVar[set[rc.RoleId]]("used_in_job")
 """The roles that have used their objectives in the running task."""
@@ -70,14 +70,25 @@ class Minimizing(rc.Extension):
         return call if channel.kind == "task" else guarded
 
 
+def list_user_objectives(role: rc.Role) -> list[learn.Objective]:
+    """Return the objectives of the option `objective`, and then the role's `own_objective`."""
+    own = list_objectives(getattr(role, "own_objective", None))
+    for each in own:
+        check_methods(each)
+    return [*role.local_objective, *own] if isinstance(role, Minimizing) else own
+
+
 def use_objectives(role: rc.Role) -> list[learn.Objective]:
     """Return the objectives of a role, which the caller has to apply."""
-    own = list_objectives(getattr(role, "own_objective", None))
+    own = list_user_objectives(role)
     if not isinstance(role, Minimizing):
+        if own and not getattr(role, "_trains_in_one_call", False):
+            problem = f"{role.id} is not set up for objectives"
+            raise ConfigError("own_objective", problem, hint="Also give objective=Objective()")
         return own
     role.has_used_objectives = True
     _USED_IN_JOB.get(set()).add(role.id)
-    return [*list_objectives(role.algorithm_objective), *role.local_objective, *own]
+    return [*list_objectives(role.algorithm_objective), *own]
 
 
 def require_objectives_used(role: rc.Role) -> None:
@@ -179,13 +190,11 @@ async def compute_gradient(
     size = min(batch_size, max(1, len(data)))
     gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=role.seed("batches"), round=round)
     cost = rc.Batches(count_samples(model, data, size).count_in(range(step, step + 1)) or 1, size)
+    objectives = use_objectives(role)
     if not isinstance(role, Minimizing):
-        if use_objectives(role):
-            problem = f"{role.id} computes gradients, and has no `context.state` for it"
-            raise ConfigError("own_objective", problem, hint="Also give objective=Objective()")
         return await role.compute(computation(gradient, model, data), model, params, data, cost=cost)
     memory = role.objective_state.kept
-    call = ObjectiveCall(use_objectives(role), round=round, lr=lr, memory=memory, received=role.training_start)
+    call = ObjectiveCall(objectives, round=round, lr=lr, memory=memory, received=role.training_start)
     found = await role.compute(partial(gradient, objective=call), model, params, data, cost=cost)
     warn_of_lost_state(role, call.memory)
     if call.memory is not None and call.memory.isfinite():  # else one bad batch would spoil all later steps
