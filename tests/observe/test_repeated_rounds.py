@@ -442,36 +442,16 @@ def test_a_restarted_routine_that_returns_sooner_has_abandoned_its_later_rounds(
     assert history.records()[-1]["samples"] == short.records()[-1]["samples"]
 
 
-@pytest.mark.parametrize("has_safe_points", [True, False])
-def test_a_routine_that_repeats_only_its_baseline_keeps_the_rounds_that_it_skips(has_safe_points):
-    on_disk, failed = set(), []
-
-    class Loop(rc.Role):
-        @rc.task(resumable=True)
-        async def run(self) -> None:
-            self.log(round=0, loss=2.0)
-            for round in sorted({*range(1, 7)} - on_disk):
-                if has_safe_points:
-                    await self.safe_point()
-                on_disk.add(round)
-                self.log(round=round, loss=1 / round)
-            if not failed:
-                failed.append(self.id)
-                raise OSError("the export fails once")
-
-    app = rc.App(name="skips", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
-    history = rc.run_sync(rc.with_policy(app, "rerun", snapshot_every=100, backoff_s=0.01), engine="sim")
-    assert failed and {round for round, _ in history.curve("loss")} == {*range(7)}
-
-
-def test_a_baseline_after_a_safe_point_does_not_undo_the_rounds_that_are_skipped():
+@pytest.mark.parametrize("safe_rounds", [range(1, 7), range(7), ()], ids=str)
+def test_a_routine_that_repeats_only_its_baseline_keeps_the_rounds_that_it_skips(safe_rounds):
     on_disk, failed = set(), []
 
     class Loop(rc.Role):
         @rc.task(resumable=True)
         async def run(self) -> None:
             for round in [0, *sorted({*range(1, 7)} - on_disk)]:
-                await self.safe_point()
+                if round in safe_rounds:
+                    await self.safe_point()
                 on_disk.add(round)
                 self.log(round=round, loss=1 / (round + 1))
             if not failed:

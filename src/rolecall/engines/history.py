@@ -34,9 +34,13 @@ else:  # runs without data need no numpy
 logger = logging.getLogger(__name__)
 
 _COSTS = ("time_s", "samples", "bytes")
+_OTHER_MODEL = (
+    "history.models: {} has another element `model` than history.final came from, and gets layers of that. "
+    "If they differ from its own, load only the layers that it trains."
+)
 
 
-def _select_other_models(app: App, roles: Collection[str]) -> Iterator[str]:
+def _select_other_models(app: App, roles: Collection[str]) -> list[RoleId]:
     """Return those of these roles whose element `model` is built otherwise than the first of the application."""
     made: dict[str, object] = {}
     for nodes, specs in app.roles.items():
@@ -44,7 +48,7 @@ def _select_other_models(app: App, roles: Collection[str]) -> Iterator[str]:
             if (model := spec.elements.get("model")) is not None:
                 made[f"{nodes}/{name}"] = model.class_, model.factory, id(model.value), repr(model.options)
     first = next(iter(made.values()), None)
-    return (role for role in roles if made.get(role, first) != first)
+    return [RoleId(role) for role in roles if made.get(role, first) != first]
 
 
 class History(msgspec.Struct, kw_only=True):
@@ -102,15 +106,13 @@ class History(msgspec.Struct, kw_only=True):
             nodes.setdefault(role.home, {})[role] = state
         found = {role: own_model(nodes[role.home], role, self.final, self.tied_names) for role in states}
         models: dict[str, Tensors] = {role: model for role, model in found.items() if model is not None}
-        shared = {name for state in states.values() for params in declared_params(state) for name in params}
-        for role in map(RoleId, _select_other_models(self.app, models)):
-            own = own_model(nodes[role.home], role, Tensors({}), self.tied_names) or ()
-            if models[role].keys() - {*own} - {*self.tied_names, *(() if params_of(states[role]) else shared)}:
-                problem = f"{role} has another element `model` than history.final came from, and gets layers of that"
-                warn_once(
-                    f"history.models: {problem}. If they differ from its own, load only the layers that it trains."
-                )
-                break
+        if others := _select_other_models(self.app, models):
+            shared = {name for state in states.values() for params in declared_params(state) for name in params}
+            for role in others:
+                own = own_model(nodes[role.home], role, Tensors({}), self.tied_names) or ()
+                if models[role].keys() - {*own, *self.tied_names, *(() if params_of(states[role]) else shared)}:
+                    warn_once(_OTHER_MODEL.format(role))
+                    break
         return models
 
     @property

@@ -44,7 +44,7 @@ class Transforming(rc.Extension):
 
     def _check_elements(self) -> None:
         super()._check_elements()
-        for each in self.update_transforms if self.absent_stages else ():
+        for each in self.update_transforms:
             if added := set(each.list_stages()).intersection(self.absent_stages or ()):
                 problem = f"the stage `{min(added)}` of {type(each).__name__} was chosen after building"
                 raise ConfigError("transforms", problem, hint="Build the application again")

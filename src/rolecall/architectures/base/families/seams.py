@@ -88,13 +88,15 @@ def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App
     wanted = {stage: each for each in transforms for stage in each.list_stages()}
     if not wanted:
         return app
-    applied: set[str] = set()
     clients: list[str] = []
     elements = {"update_transforms": rc.ElementSpec(value=transforms)}
     classes = (role_class(spec) for specs in app.roles.values() for spec in specs.values())
     stages = [getattr(each, "transform_stages", ()) for each in classes]
-    left_out = {stage for own in stages if wanted.keys().isdisjoint(own) for stage in own}
-    if absent := left_out | set(STAGES).difference(*stages):
+    missing = set(STAGES).difference(*stages)
+    for stage in wanted.keys() & missing:
+        problem = f"no role of {app.name} has the stage `{stage}` of {type(wanted[stage]).__name__}"
+        raise ConfigError("transforms", problem, hint="Use an architecture with a server, or transform `on_client`")
+    if absent := missing | {stage for own in stages if wanted.keys().isdisjoint(own) for stage in own}:
         elements["absent_stages"] = rc.ElementSpec(value=sorted(absent))
 
     def extend(nodes: str, spec: rc.RoleSpec) -> rc.RoleSpec:
@@ -103,13 +105,9 @@ def _with_transforms(app: rc.App, given: object, sites: Sequence[str]) -> rc.App
             clients.extend(expand_range(nodes))
         if wanted.keys().isdisjoint(own):
             return spec
-        applied.update(own)
         return extend_role(spec, Transforming, **elements)
 
     roles = {nodes: {name: extend(nodes, spec) for name, spec in specs.items()} for nodes, specs in app.roles.items()}
-    for stage in wanted.keys() - applied:
-        problem = f"no role of {app.name} has the stage `{stage}` of {type(wanted[stage]).__name__}"
-        raise ConfigError("transforms", problem, hint="Use an architecture with a server, or transform `on_client`")
     for chosen in list_chosen_clients(transforms):
         if sites and not isinstance(chosen, str):
             continue  # `name_chosen_clients` has checked it

@@ -62,9 +62,8 @@ def check_parts(app: rc.App, **more: Any) -> None:
     parts = dict(more)
     for kind, spec in app.roles["server"].items():
         parts[kind] = combined(role_class(spec), tuple(map(role_class, spec.extensions)))
-        for word in "rule", "optimizer":
-            if word in spec.elements and spec.elements[word].value is not UNSET:
-                parts[word] = spec.elements[word].value
+        if (rule := spec.elements.get("rule")) is not None and rule.value is not UNSET:
+            parts["rule"] = rule.value
     for spec in (spec for specs in app.roles.values() for spec in specs.values()):  # trainers hold transforms too
         if (held := spec.elements.get("update_transforms")) is not None and held.value is not UNSET:
             parts["transforms"] = held.value
