@@ -85,10 +85,11 @@ def test_a_change_within_a_round_is_the_same_with_shards(server, download, caplo
     assert "`params` lacks" not in caplog.text
 
 
-def test_a_change_of_an_outdated_model_keeps_the_steps_and_gets_a_warning(caplog):
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_change_of_an_outdated_model_keeps_the_steps_and_gets_a_warning(is_copy, caplog):
     class InBarrier(ssp.StaleSynchronousServer):
         def is_round_over(self):
-            self.set_model(self.params * 1.0)
+            self.set_model(self.params * 1.0 if is_copy else self.params)
             return super().is_round_over()
 
     assert run(ssp, coordinator=InBarrier, shards=2).final == run(ssp, shards=2).final

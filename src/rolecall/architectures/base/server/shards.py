@@ -178,7 +178,7 @@ class ShardCoordinator(rc.Extension, GradientServer):
     _is_in_round = False
     _shared: Tensors
     """The model that the shards were last given or read for."""
-    _has_stepped: bool
+    _has_stepped = False
     """Whether they have made a step since."""
 
     async def _prepare(self) -> None:
@@ -259,13 +259,21 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await super().finish_round()
         await self._collect_model()  # an override may not have called the base class
 
+    def set_model(self, params: Tensors, *args: Any, **kwargs: Any) -> None:
+        super().set_model(params, *args, **kwargs)
+        if self._has_stepped:  # also for the very model that the shards have started from, as in a rollback
+            self._warn_of_outdated_model()
+
+    def _warn_of_outdated_model(self) -> None:
+        text = "with shards, `params` lacks the latest steps, so your change is added as a difference. %s."
+        warn_once(self, None, text, "Change the model in `on_update`, `after_job` or `finish_round`")
+
     async def _collect_model(self) -> None:
         if self._has_stepped:
             parts = await self._all_shards.call(ParameterShard.read)
             current = await merging(self, self.params, join_tensors, parts.values(), self.params.spec)
             if is_changed := self.params is not self._shared:
-                text = "with shards, `params` lacks the latest steps, so your change is added as a difference. %s."
-                warn_once(self, None, text, "Change the model in `on_update`, `after_job` or `finish_round`")
+                self._warn_of_outdated_model()
             # Not in a thread: a background task could change the model meanwhile.
             self.state.params = carried(current, self._shared, self.params) if is_changed else current
             self._shared, self._has_stepped = current, False
