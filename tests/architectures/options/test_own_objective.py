@@ -9,6 +9,7 @@ from torch.utils.data import TensorDataset
 
 import rolecall as rc
 from rolecall.architectures import dpsgd, fedavg, fedbuff, fedrep, fedsgd, prsgd, selsync
+from rolecall.architectures.base import GradientTrainer
 from rolecall.learn import Objective, ProximalTerm, TorchModel, Update
 
 
@@ -98,7 +99,7 @@ class Shrink(Objective):
         (prsgd, "*/worker", ProximalTerm(1.0), {"budget_s": 0.5, "devices": "edge"}),
     ],
 )
-def test_other_roles_that_train_need_the_keyword_too(builder, role, objective, options):
+def test_other_roles_that_train_apply_it_too(builder, role, objective, options):
     data = [make_data(at) for at in range(3)]
 
     class Own(rc.Extension):
@@ -111,11 +112,26 @@ def test_other_roles_that_train_need_the_keyword_too(builder, role, objective, o
         base = next(spec.class_ for specs in app.roles.values() for name, spec in specs.items() if name in role)
         return rc.replace(app, role, rc.RoleSpec(base, extensions=[Own]))
 
-    apps = extend(build(objective=Objective())), build(objective=objective), build(objective=Objective())
-    own, common, plain = (rc.run_sync(app, engine="sim").final for app in apps)
-    assert own == common != plain
-    with pytest.raises(rc.errors.ApplicationFailed, match="Also give objective="):
-        rc.run_sync(extend(build()), engine="sim")
+    apps = extend(build()), extend(build(objective=Objective())), build(objective=objective), build()
+    alone, beside, common, plain = (rc.run_sync(app, engine="sim").final for app in apps)
+    assert alone == beside == common != plain
+
+
+def test_a_role_that_sends_gradients_needs_the_keyword_only_to_keep_a_state():
+    class Counting(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            context.state["count"] = context.state.get("count", torch.zeros(())) + 1
+            return context.state["count"] * outputs.square().mean()
+
+    class Own(GradientTrainer):
+        own_objective = Counting()
+
+    def run(**options):
+        return rc.run_sync(fedsgd.app(make_net(), [make_data(0)], rounds=3, seed=1, **options), engine="sim").final
+
+    assert run(trainer=Own, objective=Objective()) == run(objective=Counting()) != run()
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"context\.state.*Also give objective="):
+        run(trainer=Own)
 
 
 def test_one_without_any_known_method_is_refused():

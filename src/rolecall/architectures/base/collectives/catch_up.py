@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import cast
 
 from msgspec import structs
 
@@ -14,7 +13,7 @@ from rolecall.architectures.base.peers.catching_up import RejoiningReplica
 from rolecall.architectures.base.peers.matchmaking import Matchmaker
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.peers.replicas import NotFinite
-from rolecall.architectures.base.training.local import Minimizing, list_user_objectives
+from rolecall.architectures.base.training.local import list_user_objectives
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import split_memory
 from rolecall.learn.objectives import overrides
@@ -30,6 +29,8 @@ class CatchUpPeer(ElasticAllReduce, Peer):
     _reachable: tuple[rc.RoleId, ...] = ()
     _checked_round: int | None = None
     _has_warned_of_rounding = False
+    _training_start: Tensors | None = None
+    """The model that objectives see as `received`, while the role trains in several calls."""
 
     async def average_or_catch_up(self, params: Tensors, round: int) -> Tensors:
         """Return the mean of all peers' models in a round (counted from 0); if too late for it, call `catch_up`."""
@@ -54,15 +55,11 @@ class CatchUpPeer(ElasticAllReduce, Peer):
         if memory and not settings.keep_optimizer:
             self.state.memory, _ = split_memory(memory)
         self.local_training, self.transforms_each_call = structs.replace(settings, keep_optimizer=True), False
-        role = cast(object, self)  # type checkers do not know of extensions
-        if isinstance(role, Minimizing):
-            role.training_start = self.personal(params)
+        self._training_start = self.personal(params)
         try:
             trained = await train(params, round)
         finally:
-            self.local_training, self.transforms_each_call = settings, True
-            if isinstance(role, Minimizing):
-                role.training_start = None
+            self.local_training, self.transforms_each_call, self._training_start = settings, True, None
         is_split = round == 0 and len(self.unreported) > first + 1
         objectives = list_user_objectives(self) if is_split else ()
         if any(overrides(each, hook) for each in objectives for hook in ("on_start", "on_end")):

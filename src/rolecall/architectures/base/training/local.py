@@ -42,8 +42,6 @@ class Minimizing(rc.Extension):
     local_objective: list[learn.Objective] = rc.element(default=list)
     objective_state = OptionalState(ObjectiveState)
     has_used_objectives = False
-    training_start: Tensors | None = None
-    """The model that objectives see as `received`, while the role trains in several calls."""
 
     def _list_model_needs(self) -> list[ModelNeed]:
         return [OBJECTIVES, *cast(Any, super())._list_model_needs()]
@@ -82,9 +80,6 @@ def use_objectives(role: rc.Role) -> list[learn.Objective]:
     """Return the objectives of a role, which the caller has to apply."""
     own = list_user_objectives(role)
     if not isinstance(role, Minimizing):
-        if own and not getattr(role, "_trains_in_one_call", False):
-            problem = f"{role.id} is not set up for objectives"
-            raise ConfigError("own_objective", problem, hint="Also give objective=Objective()")
         return own
     role.has_used_objectives = True
     _USED_IN_JOB.get(set()).add(role.id)
@@ -149,8 +144,9 @@ async def train_locally(
     The role's objectives apply, and after them `also`, unless `settings` has an `objective`.
     """
     if "objective" not in settings:
-        start = role.training_start if isinstance(role, Minimizing) else None
-        settings["objective"] = ObjectiveCall([*use_objectives(role), *list_objectives(also)], received=start)
+        objectives = [*use_objectives(role), *list_objectives(also)]
+        start = getattr(role, "_training_start", None) if objectives else None
+        settings["objective"] = ObjectiveCall(objectives, received=start)
     size, counts = min(batch_size, len(data)), count_samples(model, data, batch_size)
     samples = epochs * counts.epoch if steps is None else counts.count_in(steps)
     train = training(model, params, data, epochs=epochs, steps=steps, batch_size=batch_size, **settings)
@@ -191,11 +187,16 @@ async def compute_gradient(
     gradient = partial(learn.gradient_at, step=step, batch_size=size, lr=lr, seed=role.seed("batches"), round=round)
     cost = rc.Batches(count_samples(model, data, size).count_in(range(step, step + 1)) or 1, size)
     objectives = use_objectives(role)
-    if not isinstance(role, Minimizing):
+    if not objectives:
         return await role.compute(computation(gradient, model, data), model, params, data, cost=cost)
-    memory = role.objective_state.kept
-    call = ObjectiveCall(objectives, round=round, lr=lr, memory=memory, received=role.training_start)
+    memory = role.objective_state.kept if isinstance(role, Minimizing) else None
+    call = ObjectiveCall(objectives, round=round, lr=lr, memory=memory, received=getattr(role, "_training_start", None))
     found = await role.compute(partial(gradient, objective=call), model, params, data, cost=cost)
+    if not isinstance(role, Minimizing):
+        if call.memory:
+            problem = f"{role.id} computes gradients, and has no place to keep `context.state`"
+            raise ConfigError("own_objective", problem, hint="Also give objective=Objective()")
+        return found
     warn_of_lost_state(role, call.memory)
     if call.memory is not None and call.memory.isfinite():  # else one bad batch would spoil all later steps
         role.objective_state = ObjectiveState(kept=call.memory or None)

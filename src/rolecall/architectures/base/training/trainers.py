@@ -176,8 +176,6 @@ class Trainer(Learner, LocalTester):
     control: Tensors | None = None
     own_objective: learn.Objective | Sequence[learn.Objective] | None = None
     """An objective of this client alone, which applies after those of `objective=`. Assign it before each training."""
-    _trains_in_one_call: ClassVar[bool] = True
-    """So `own_objective` works without the extension `Minimizing`, which keeps what several calls share."""
     _phase_objective: learn.Objective | None = None
     """An objective of the algorithm that applies after the user's."""
     round = 1
