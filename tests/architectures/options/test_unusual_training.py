@@ -264,7 +264,6 @@ def test_a_closure_over_trained_layers_warns(caplog):
     assert "harmless" not in caplog.text
 
 
-@pytest.mark.filterwarnings("ignore:.*is deprecated:UserWarning")  # dynamo reads attributes of torch that are
 def test_compiled_layers_are_trained_without_a_warning(caplog):
     forget_warnings()
     plain = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 1))

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import nn
 from torch.nn.utils.prune import BasePruningMethod
+from torch.nn.utils.spectral_norm import SpectralNorm
+from torch.nn.utils.weight_norm import WeightNorm
 
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.notices import warn_once
@@ -57,13 +59,16 @@ class Entries(NamedTuple):
         names = {name: LOCAL + name for name in self.local}
         return self.state(module, self.local).select(names) if names else NO_TENSORS
 
-    def update_pruned(self, module: nn.Module) -> None:
-        """Compute each pruned `weight` from the values just loaded: a function may read it before any forward pass."""
-        is_pruned = any(name.endswith("_orig") and f"{name[:-4]}mask" in self.whole for name in self.whole)
-        for layer in module.modules() if is_pruned else ():
-            for hook in list_forward_hooks(layer):
-                if isinstance(hook, BasePruningMethod):
-                    with torch.no_grad():
+    def derive_weights(self, module: nn.Module) -> None:
+        """Compute each pruned or normalized `weight` from the values just loaded, as the next forward pass would."""
+        if not any(name.endswith(("_orig", "_g")) for name in self.whole):
+            return
+        with torch.no_grad():
+            for layer in module.modules():
+                for hook in list_forward_hooks(layer):
+                    if isinstance(hook, SpectralNorm):  # in training mode, a call would also change its vectors
+                        setattr(layer, hook.name, hook.compute_weight(layer, do_power_iteration=False))
+                    elif isinstance(hook, BasePruningMethod | WeightNorm):
                         hook(layer, ())
 
     def fit(self, module: nn.Module, found: Tensors) -> bool:
@@ -97,6 +102,7 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     whole, names, masks = _parts(module), _names(module), _masks(module)
     norms, dropouts = _find_frozen_layers(module)  # before `exchange` freezes more
     personal = _chosen("local", local, names) - masks
+    _warn_of_personal_ties(module, local, [names[first] for first in sorted(personal)])
     if exchange is None:
         shared = {first for first in names if whole[first] != "frozen"} - personal - masks
     else:
@@ -132,6 +138,17 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     ties = {name: first for first, all_of in names.items() for name in all_of[1:]}
     frozen_norms = tuple(name for name in norms if name not in fixed)
     return Entries(whole, sent, kept, own, frozen_norms, ties, tuple(sorted(masks)), tuple(dropouts))
+
+
+def _warn_of_personal_ties(module: nn.Module, local: Patterns, personal: Iterable[list[str]]) -> None:
+    """Warn of a weight that `local` names in one layer but not in another; a layer with two names is one layer."""
+    patterns = [local] if isinstance(local, str) else local
+    for names in personal:
+        for name in (name for name in names if not any(fnmatchcase(name, pattern) for pattern in patterns)):
+            [value] = select_entries(module, [name]).values()
+            if sum(any(each is value for each in layer.parameters(recurse=False)) for layer in module.modules()) > 1:
+                problem = f"{name!r} is personal too, and is not sent, since it is tied to a weight that local= names"
+                warn_once(f"{type(module).__name__}: {problem}. Untie them, or add it to local=.")
 
 
 def _find_frozen_layers(module: nn.Module) -> tuple[list[str], list[str]]:

@@ -65,6 +65,9 @@ class HeadWatch:
             seen.add(node)
             if node in self._producers:
                 found.add(self._producers[node])
+            elif type(node).__name__ == "CheckpointFunctionBackward":
+                problem = "its outputs come from a reentrant checkpoint, which hides the layers that produce them"
+                raise ConfigError(type(self._module).__name__, problem, hint="Give checkpoint() use_reentrant=False")
             elif hasattr(node, "variable") and node.variable in matrices:  # used without a layer, as in `F.linear`
                 found.add(matrices[node.variable])
             else:
@@ -111,8 +114,8 @@ class HeadWatch:
 
     def _run_to_head(self, other: nn.Module, inputs: Inputs) -> torch.Tensor:
         watch = HeadWatch(other, self._head)
-        try:
-            return watch.read_input(run(other, inputs))
+        try:  # `forward` may change its inputs in place
+            return watch.read_input(run(other, tree_map_only(torch.Tensor, torch.clone, inputs)))
         finally:
             for hook in (*watch._hooks.values(), watch._reset_hook):
                 hook.remove()

@@ -193,9 +193,12 @@ def announce_default_generator(notify: Callable[[], None]) -> None:
     generator, find_other = vars(torch).pop("default_generator"), vars(torch)["__getattr__"]
 
     def find(name: str) -> Any:
+        is_torch = sys._getframe(1).f_globals.get("__name__", "").startswith("torch.")
+        if is_torch and (replacement := vars(torch).get("_deprecated_attrs", {}).get(name)):
+            return replacement()  # torch ignores its own warning by the caller's module, which would be this one
         if name != "default_generator":
             return find_other(name)
-        if not _is_compiling() and not sys._getframe(1).f_globals.get("__name__", "").startswith("torch."):
+        if not _is_compiling() and not is_torch:
             notify()  # not for the parts of torch that an optimizer imports
         return generator
 

@@ -533,6 +533,8 @@ class TorchModel:
             self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent,
         ):
             module, minimization = lent.module, None
+            if objectives or is_own:  # the user's code may read a weight before any forward pass
+                self._entries.derive_weights(module)
             if objectives or mu:
                 from rolecall.learn.pytorch.lightning import is_lightning_module
                 from rolecall.learn.pytorch.minimizing import Minimization
@@ -569,7 +571,6 @@ class TorchModel:
         stream = self._batching.stream(data, seed, first)
         with lend() as (lent, steering):
             module = lent.module
-            self._entries.update_pruned(module)
             loader = make_loader(data, module, batches, batch_size=context.batch_size, seed=seed + first)
             with stream.drawing(), pool_channels_last(self._channels_last):
                 found = trained_by(function, lent, loader, context, steering)
@@ -825,7 +826,7 @@ class TorchModel:
         batches = in_order(len(data), size, self._module)
         stream = self._batching.stream(data, seed=0, training=False)
         with self._borrowed(params, data, may_write=True) as module, stream.drawing():
-            self._entries.update_pruned(module)
+            self._entries.derive_weights(module)
             loader = make_loader(data, module, lambda epoch: batches, batch_size=size, seed=0)
             found = measured_by("evaluate", function, module.eval(), loader, context)
         if function is self._test and (name := next((name for name in self._metrics if name not in found), None)):

@@ -23,6 +23,8 @@ from rolecall.learn.pytorch.internals import (
     find_uncompiled,
     has_gradient_hooks,
     is_rectangular_orthogonal,
+    list_forward_hooks,
+    list_hook_tables,
     may_be_compiled,
     name_parameters,
 )
@@ -101,14 +103,16 @@ def _list_renamed(module: nn.Module, method: str, names: dict[str, str], *args: 
 
 
 def _warn_of_closures(module: nn.Module) -> None:
-    """Warn of functions in attributes that use the module's own parameters: copies share such functions."""
+    """Warn of functions in attributes and hooks that use the module's own parameters: copies share such functions."""
     for part in module.modules():
         # `torch.compile` leaves the functions that it has added out of a module's copies.
         state = part.__getstate__() if may_be_compiled(part) else None  # type: ignore[no-untyped-call]
-        for name, value in (state if type(state) is dict else vars(part)).items():
+        kind, attributes = type(part).__name__, state if type(state) is dict else vars(part)
+        hooks = ((f"a hook of {kind}", hook) for hook in list_forward_hooks(part))
+        for name, value in (*((f"{kind}.{name}", value) for name, value in attributes.items()), *hooks):
             if type(value) is FunctionType and not set(module.parameters()).isdisjoint(_find_enclosed(value, part)):
                 warn_once(
-                    f"{type(part).__name__}.{name} is a function that refers to layers of the original module. Clients "
+                    f"{name} is a function that refers to layers of the original module. Clients "
                     "train copies, so layers that it calls are not trained. Make it a method or a submodule; to "
                     "compile, give torch.compile the module, not its forward."
                 )
@@ -185,10 +189,27 @@ def _deepcopy(value: Any, memo: dict[int, Any]) -> Any:
         made.__setstate__(_copy_state(value.__getstate__(), memo))  # type: ignore[no-untyped-call]
     elif kind is nn.Parameter:
         return value.__deepcopy__(memo)
+    elif isinstance(value, nn.Module):
+        return _follow_new_hooks(copy.deepcopy(value, memo))
     else:
         return copy.deepcopy(value, memo)
     memo.setdefault(id(memo), []).append(value)  # so that no other object gets its id
     return made
+
+
+def _follow_new_hooks(module: nn.Module) -> nn.Module:
+    """Have the compiled parts of a copy run eagerly while they have added hooks, which cached code would skip."""
+    for layer in module.modules():
+        if (inner := find_uncompiled(layer)) is not None and "forward" in vars(layer):
+            tables = [(table, set(table)) for part in inner.modules() for table in list_hook_tables(part)]
+            vars(layer)["forward"] = partial(_run_compiled_part, layer.forward, inner, tables)
+    return module
+
+
+def _run_compiled_part(
+    compiled: Callable[..., Any], eager: nn.Module, tables: list[tuple[Any, set[int]]], /, *args: Any, **kwargs: Any
+) -> Any:
+    return (compiled if all(table.keys() == keys for table, keys in tables) else eager)(*args, **kwargs)
 
 
 def _copy_state(state: Any, memo: dict[int, Any]) -> Any:
@@ -230,9 +251,8 @@ def _require_callable(factory: object) -> None:
 
 
 def _sized(module: nn.Module) -> nn.Module:
-    values: list[tuple[str, Any]] = list(module.named_parameters())
-    unsized = next((name for name, value in values if is_lazy(value)), None)
-    if unsized is not None:
-        hint = "Run the module once on a sample before you pass it, or use layers of known size"
-        raise ConfigError("TorchModel", f"the size of parameter {unsized!r} is not known yet", hint=hint)
+    for kind, values in ("parameter", module.named_parameters()), ("buffer", module.named_buffers()):
+        if unsized := next((name for name, value in values if is_lazy(value)), None):
+            hint = "Run the module once on a sample before you pass it, or use layers of known size"
+            raise ConfigError("TorchModel", f"the size of {kind} {unsized!r} is not known yet", hint=hint)
     return module

@@ -27,7 +27,7 @@ from rolecall.learn.data.items import ItemDataset, loader_batch_size
 from rolecall.learn.model import Score, stop_if_cancelled
 from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import select_entries
-from rolecall.learn.pytorch.internals import BatchNorm, count_writes
+from rolecall.learn.pytorch.internals import BatchNorm, count_writes, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.language import needs_small_batches
 from rolecall.learn.pytorch.losses import Criterion, scores
 from rolecall.learn.pytorch.measuring import Measurement
@@ -305,6 +305,7 @@ def _backward_part(
     with stream.drawing():
         with stream.reading() if reader.may_draw else nullcontext():
             inputs, targets = reader.read(batch)
+        read_unchanged = _keep_inputs(inputs) if minimization is not None and minimization.penalizing else None
         try:
             outputs = technique.run(module, inputs)
         except ValueError as error:
@@ -315,9 +316,9 @@ def _backward_part(
         value = loss(outputs, targets)
         weight = loss.counted(outputs, targets, len(batch)) if is_part and not loss.is_sum else 1
         total = value
-        if minimization is not None:
+        if minimization is not None and read_unchanged is not None:
             with technique.casting(module):
-                given, wanted = technique.repairs.apply(inputs), reader.narrow(targets)
+                given, wanted = technique.repairs.apply(read_unchanged()), reader.narrow(targets)
                 minimization.context._ignored_label = loss.ignored_label  # pyright: ignore[reportPrivateUsage]
                 total = minimization.add_penalties(value, given, outputs, wanted, share if loss.is_sum else 1.0)
         if total.requires_grad:
@@ -328,6 +329,21 @@ def _backward_part(
     if not is_part:
         weight = loss.counted(outputs, targets, len(batch)) if math.isnan(mean) else len(batch)  # NaN: none may count
     return mean, weight
+
+
+def _keep_inputs(inputs: Any) -> Callable[[], Any]:
+    """Return a function that gives the inputs as they are now, even if `forward` changes them in place.
+
+    Unchanged ones stay the same objects, so that a penalty can differentiate with respect to them.
+    """
+    tensors = [each for each in tree_leaves(inputs) if isinstance(each, torch.Tensor) and not each.is_inference()]
+    kept = [(each, count_writes(each), each.clone()) for each in tensors]
+
+    def read() -> Any:
+        changed = {id(each): copy for each, writes, copy in kept if count_writes(each) != writes}
+        return tree_map_only(torch.Tensor, lambda each: changed.get(id(each), each), inputs) if changed else inputs
+
+    return read
 
 
 def _require_gradients(module: nn.Module, parameters: list[nn.Parameter]) -> None:
