@@ -191,6 +191,42 @@ def test_a_run_says_if_its_saved_model_is_not_the_one_that_was_scored(rolecall, 
     assert (text in done.out) if text else ("model.safetensors has" not in done.out)
 
 
+def test_the_clients_models_of_a_command_are_in_its_checkpoint(rolecall, tmp_path):
+    from rolecall.architectures import local_only
+    from rolecall.learn import MLP
+
+    rc.save(local_only.app(MLP, "digits", clients=3, rounds=2, seed=1), file := tmp_path / "alone.yaml")
+    done = rolecall(
+        "run", str(file), "--engine", "sim", "--checkpoint-every", "2", "--runs-dir", str(tmp_path / "runs")
+    )
+    assert done.code == 0 and "checkpoint" in done.out, done.err
+    [run] = [each for each in (tmp_path / "runs").iterdir() if not each.is_symlink() and each.is_dir()]
+    app = rc.load(run / "app.yaml")
+    models = rc.run_sync(app, engine="sim", resume=run, checkpoints=tmp_path / "copy").models
+    assert len(models) == 4 and models == rc.run_sync(app, engine="sim").models
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "warns"),
+    [
+        ("transforms=sign_flip([1])", "transforms=clip_norm(0.5)", True),
+        ("transforms=clip_norm(0.5)", "transforms=clip_norm(0.5)", False),
+        ("lr=0.1", "lr=0.2", False),
+    ],
+)
+def test_a_repeated_list_gets_a_warning(first, second, warns, rolecall, caplog):
+    done = rolecall(
+        "demo", "fedavg", "--nodes", "3", "--rounds", "1", "--engine", "sim", "--set", first, "--set", second
+    )
+    assert done.code == 0, done.err
+    assert ("Lists are not merged" in done.out + done.err + caplog.text) == warns
+
+
+def test_a_number_for_a_name_gets_a_hint(rolecall):
+    done = rolecall("demo", "moon", "--nodes", "3", "--rounds", "1", "--engine", "sim", "--set", "head=2")
+    assert done.code != 0 and "If it is meant as text, quote it" in done.err
+
+
 @pytest.mark.integration
 def test_a_copied_project_imports_its_own_modules_unless_it_says_otherwise(tmp_path):
     def run(project, *arguments):

@@ -43,6 +43,18 @@ def test_alone_every_trainer_has_the_budget_it_had_together() -> None:
     assert outcome(history).local_only == pytest.approx(sum(accuracies) / 3)
 
 
+@pytest.mark.parametrize("steps", [1, 3])
+def test_the_baseline_of_a_run_shorter_than_an_epoch_is_as_short(steps):
+    app = fedavg.app(MLP, "digits", clients=1, rounds=1, local_steps=steps, seed=7)
+    model, data = (
+        MLP(seed=seed_for(7, "element", "model")),
+        shard("digits", "iid", 0, 1, seed_for(7, "element", "data")),
+    )
+    alone = model.train(model.parameters(), data, steps=range(steps), seed=seed_for(7, "client1/trainer", "alone"))
+    expected = model.evaluate(alone.update.params, test_set("digits")).accuracy
+    assert outcome(rc.run_sync(app, engine="sim")).local_only == expected < 0.3
+
+
 def test_of_several_models_it_is_their_mean_and_their_largest_distance() -> None:
     history = run()
     params = history.final

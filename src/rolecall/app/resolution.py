@@ -340,7 +340,9 @@ class RoleChecks:
             if option in named:
                 if problem := signature.misfit(option, value):
                     is_word = isinstance(value, str) and value.lower() == "none"
-                    yield problem, "For no value, write null" if is_word else "", option
+                    is_name = type(value) is int and signature.hints[option] == str | None
+                    hint = "If it is meant as text, quote it" if is_name else ""
+                    yield problem, "For no value, write null" if is_word else hint, option
             elif not signature.takes_any:
                 hint = nearest(option, named) + few("options", list(named))
                 yield f"{name} takes no option {option!r}", hint, option

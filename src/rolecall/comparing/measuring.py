@@ -18,6 +18,8 @@ from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import App, ElementSpec
 from rolecall.architectures.base import ClientTester, HeldOutTester
 from rolecall.architectures.base.families.elements import has_personal_layers, validated_shard
+from rolecall.architectures.base.training.local import count_samples
+from rolecall.architectures.base.training.model_needs import STEPS
 from rolecall.architectures.ifca import ClusterTrainer
 from rolecall.comparing.meter import Measured as Measured
 from rolecall.comparing.meter import Point as Point
@@ -29,7 +31,7 @@ from rolecall.core.randomness import ShortSeed, is_packaged, seed_for
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.models import declared_params
 from rolecall.engines.run import History
-from rolecall.learn import Dataset, Scorable, Trainable, hold_out, lr_at, shard
+from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, Scorable, Trainable, hold_out, lr_at, shard, train
 from rolecall.runtime.hosting.elements import ElementSource, built
 from rolecall.runtime.hosting.role_host import ResolvedRole
 
@@ -41,7 +43,7 @@ class ModelQuality(msgspec.Struct, frozen=True, kw_only=True):
         accuracy: on the test data: of the role `App.model`, or else the mean over all models.
         consensus: the largest distance between two models; 0 for one.
         local_only: the local-only baseline: the mean accuracy of one model for each trainer, trained on its own data
-            alone, from the same weights, on as many samples as it read in the run.
+            alone, from the same weights, on about as many samples as it read in the run, and without objectives.
     """
 
     accuracy: float | None = None
@@ -182,12 +184,14 @@ def _alone(history: History, hostings: dict[RoleId, ResolvedRole], seed: int) ->
             continue
         model, data = (_element(hosting.elements[slot], slot, seed) for slot in ("model", "data"))
         if isinstance(model, Trainable):
-            settings = _settings(hosting, data)
+            settings = {**_settings(hosting, data), "seed": ShortSeed(seed_for(seed, role, "alone"))}
             epochs = max(1, round(samples / len(data)))
-            alone = model.fit(
-                model.parameters(), data, epochs=epochs, seed=ShortSeed(seed_for(seed, role, "alone")), **settings
-            )
-            yield alone.params
+            if abs(epochs * len(data) - samples) > samples / 10 and STEPS.is_met(model):
+                counts = count_samples(model, data, settings.get("batch_size", DEFAULT_BATCH_SIZE))
+                steps = range(max(1, round(samples / counts.step)))
+                yield train(model, model.parameters(), data, steps=steps, **settings).update.params
+            else:
+                yield model.fit(model.parameters(), data, epochs=epochs, **settings).params
 
 
 def _settings(hosting: ResolvedRole, data: Dataset) -> dict[str, Any]:

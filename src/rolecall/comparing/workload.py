@@ -18,6 +18,7 @@ from rolecall.architectures.base.families.elements import model_element
 from rolecall.comparing.contenders import Contender, OptionText, call_builder, find_contender, read_option
 from rolecall.comparing.planning import SharedWork, Variant, build_application
 from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.notices import warn_once
 from rolecall.learn import load, partition
 from rolecall.learn.data.loading import about
 
@@ -55,12 +56,16 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_overrides(overrides: Sequence[str], flag: str = "--set") -> dict[str, OptionText]:
     """Return `KEY=VALUE` texts as a mapping; a later one overrides an earlier one."""
-    found = {}
+    found: dict[str, OptionText] = {}
     for text in overrides:
         key, equals, value = text.partition("=")
         if not equals or not key.strip():
             raise ConfigError(f"{flag} {text}", f"found {text!r}, expected KEY=VALUE")
-        found[key.strip()] = OptionText(value.strip())
+        key, value = key.strip(), value.strip()
+        if key.rpartition(".")[2] in ("transforms", "objective") and found.get(key, value) != value:
+            cure = "Lists are not merged: to apply both, give them in one list"
+            warn_once(f"{flag} {text} replaces {key}={found[key]}. {cure}.")
+        found[key] = OptionText(value)
     return found
 
 

@@ -99,6 +99,7 @@ class History(msgspec.Struct, kw_only=True):
         """The complete model of each role that has its own, by the name of the role, such as `client1/trainer`.
 
         Clients of a server have one if they keep personal layers: the final model combined with these layers.
+        Each access builds all models, so keep the result in a variable.
         """
         states = {RoleId(role): state for role, state in self.states.items()}
         nodes: dict[str, dict[RoleId, Any]] = {}  # so that no role searches the states of all others

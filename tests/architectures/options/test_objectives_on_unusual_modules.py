@@ -1,4 +1,5 @@
 """Objectives and personal layers on modules with hooks, compiled parts, checkpoints and in-place operations."""
+
 from __future__ import annotations
 
 import pytest

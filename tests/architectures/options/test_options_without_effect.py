@@ -63,3 +63,35 @@ def test_every_accepted_wavelet_is_invertible() -> None:
     for name in sorted({*pywt.wavelist(kind="discrete")} - {"dmey"}):
         transform = make_transform(None, name, 4)
         assert np.allclose(transform.inverse(transform.forward(vector), len(vector)), vector, atol=1e-8), name
+
+
+@pytest.mark.parametrize(
+    ("name", "used", "ignored"),
+    [
+        ("fedavg", "local_steps", "epochs"),
+        ("fedbuff", "local_steps", "epochs"),
+        ("etree", "local_steps", "epochs"),
+        ("dpsgd", "epochs", "local_steps"),
+        ("prsgd", "epochs", "local_steps"),
+    ],
+)
+@pytest.mark.parametrize("length", [1, 2])
+def test_a_length_of_one_beside_the_other_unit_gets_a_warning(name, used, ignored, length, caplog):
+    run(name, **{used: length})
+    assert "has no effect" not in caplog.text
+    run(name, **{used: length, ignored: 1})
+    assert f"{ignored}=1 has no effect, since {used}={length} overrides it" in caplog.text
+
+
+def test_a_function_as_test_data_is_refused_by_name():
+    with pytest.raises(rc.errors.ConfigError, match="test: found a function"):
+        run("fedavg", test=lambda: DATA[0])
+
+
+def test_an_override_changes_the_unit_of_a_round_if_it_removes_the_other():
+    from rolecall.architectures import fedavg
+
+    options = {"test": DATA[0], "rounds": 2, "seed": 1, "batch_size": 1}
+    by_steps, by_epochs = (fedavg.app(small_net(), DATA, **options, **more) for more in ({"local_steps": 2}, {}))
+    changed = rc.run_sync(by_steps, engine="sim", overrides=["local_steps=null", "epochs=1"])
+    assert changed.final == rc.run_sync(by_epochs, engine="sim").final != rc.run_sync(by_steps, engine="sim").final

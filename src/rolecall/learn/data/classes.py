@@ -9,6 +9,7 @@ import os
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from inspect import isfunction
 from itertools import combinations, count
 from pathlib import PurePath
 from typing import Any, Final, cast
@@ -94,6 +95,8 @@ def name_test_sets(test: Any) -> dict[str, Any]:
         named = dict(test)
     elif type(test) in (list, tuple):
         named = {f"test{number}": each for number, each in enumerate(test, 1)}
+    elif isfunction(test):
+        raise ConfigError("test", "found a function, which only data= takes", hint="Call it, and give its dataset")
     else:
         return {} if test is None else {"": test}
     if not named:

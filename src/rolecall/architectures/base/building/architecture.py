@@ -18,6 +18,7 @@ from rolecall.app import importing
 from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.sites import SiteNames
+from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.options import (
@@ -155,6 +156,7 @@ class Architecture:
                 raise ConfigError("main_metric", f"{kind.__name__} cannot pool metrics", hint=hint)
             app = with_fields(app, main_metric=str(metric))
         build.require_all_used()
+        build.warn_of_two_lengths()
         build.warn_of_name_clashes()
         if build.sites is not None and build.sites.pattern not in app.nodes:
             raise ConfigError("clients", f"{self.name} names its nodes itself", hint="Give their number")
@@ -261,6 +263,13 @@ class Build:
         for name in self.given:
             if name not in self._used and self.is_changed(name):
                 raise ConfigError(self.name, f"{name}= has no effect with these options", hint=f"Remove {name}=")
+
+    def warn_of_two_lengths(self) -> None:
+        """Warn of a length of 1 beside one in the other unit; roles take it for a default, and refuse others."""
+        for used, ignored in ("epochs", "local_steps"), ("local_steps", "epochs"):
+            if self.given.get(used) and self.defaults[used] is None and _is_same(self.given.get(ignored), 1):
+                reason = f"{used}={self.given[used]} overrides it"
+                warn_of_no_effect(self.name, f"{ignored}=1", reason, "Give only one of them")
 
     def adopt_own_defaults(self) -> None:
         """Take the defaults of the user's roles for the keywords that reach them; other parts keep theirs."""
