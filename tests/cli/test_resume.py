@@ -211,6 +211,7 @@ def test_the_clients_models_of_a_command_are_in_its_checkpoint(rolecall, tmp_pat
     [
         ("transforms=sign_flip([1])", "transforms=clip_norm(0.5)", True),
         ("transforms=clip_norm(0.5)", "transforms=clip_norm(0.5)", False),
+        ("transforms=clip_norm(0.5)", "transforms=none", False),
         ("lr=0.1", "lr=0.2", False),
     ],
 )
@@ -224,7 +225,7 @@ def test_a_repeated_list_gets_a_warning(first, second, warns, rolecall, caplog):
 
 def test_a_number_for_a_name_gets_a_hint(rolecall):
     done = rolecall("demo", "moon", "--nodes", "3", "--rounds", "1", "--engine", "sim", "--set", "head=2")
-    assert done.code != 0 and "If it is meant as text, quote it" in done.err
+    assert done.code != 0 and """--set 'head="2"'""" in done.err
 
 
 @pytest.mark.integration

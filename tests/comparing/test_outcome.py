@@ -55,6 +55,27 @@ def test_the_baseline_of_a_run_shorter_than_an_epoch_is_as_short(steps):
     assert outcome(rc.run_sync(app, engine="sim")).local_only == expected < 0.3
 
 
+@pytest.mark.parametrize(
+    ("size", "drop_last", "length"),
+    [(45, False, {"local_steps": 3}), (100, False, {"local_steps": 10}), (45, True, {"epochs": 3})],
+)
+def test_the_baseline_reads_as_many_samples_if_batches_are_short_or_dropped(size, drop_last, length):
+    import torch
+
+    class Counting(torch.nn.Linear):
+        def forward(self, x):
+            read.append(len(x) if self.training and torch.is_grad_enabled() else 0)
+            return super().forward(x)
+
+    read, x = [], torch.eye(4)[torch.arange(size) % 4]
+    data = torch.utils.data.TensorDataset(x, x.argmax(1))
+    loader = torch.utils.data.DataLoader(data, 32, shuffle=True, drop_last=drop_last)
+    history = rc.run_sync(fedavg.app(Counting(4, 4), [loader], test=data, rounds=1, **length), engine="sim", seed=1)
+    read.clear()
+    outcome(history)
+    assert [sum(count for count in read if count > 2)] == [*samples_trained(history).values()]  # trials read two
+
+
 def test_of_several_models_it_is_their_mean_and_their_largest_distance() -> None:
     history = run()
     params = history.final

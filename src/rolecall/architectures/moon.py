@@ -44,7 +44,7 @@ class Contrastive(Objective):
             return None
         others = [watch.compute_input(model, inputs) for model in (context.received, previous)]
         if not own.requires_grad:
-            cure = "Add a hidden layer, give head=, or give a checkpoint around the head use_reentrant=False"
+            cure = "Add a hidden layer, or give head=. If the head is in a checkpoint(), set use_reentrant=False"
             warn_once(f"MOON has no effect: no trained layer precedes the head. {cure}.")
             return None
         masks = watch.list_masks(inputs, context.targets, context._ignored_label)  # pyright: ignore[reportPrivateUsage]

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from inspect import getattr_static
-from itertools import combinations, islice
+from itertools import combinations, count, islice
 from statistics import fmean
 from typing import Any
 
@@ -185,10 +185,10 @@ def _alone(history: History, hostings: dict[RoleId, ResolvedRole], seed: int) ->
         model, data = (_element(hosting.elements[slot], slot, seed) for slot in ("model", "data"))
         if isinstance(model, Trainable):
             settings = {**_settings(hosting, data), "seed": ShortSeed(seed_for(seed, role, "alone"))}
-            epochs = max(1, round(samples / len(data)))
-            if abs(epochs * len(data) - samples) > samples / 10 and STEPS.is_met(model):
-                counts = count_samples(model, data, settings.get("batch_size", DEFAULT_BATCH_SIZE))
-                steps = range(max(1, round(samples / counts.step)))
+            counts = count_samples(model, data, settings.get("batch_size", DEFAULT_BATCH_SIZE))
+            epochs = max(1, round(samples / counts.epoch))
+            if abs(epochs * counts.epoch - samples) > samples / 10 and STEPS.is_met(model):
+                steps = next(range(n) for n in count(1) if counts.count_in(range(n)) >= samples)
                 yield train(model, model.parameters(), data, steps=steps, **settings).update.params
             else:
                 yield model.fit(model.parameters(), data, epochs=epochs, **settings).params

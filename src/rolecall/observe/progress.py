@@ -147,7 +147,7 @@ class PlainProgress:
             self.log(f"digest of the final parameters: {summary.digest}")
             if self.plan is not None and self.plan.has_personal_models:
                 self.log("model.safetensors has the server's model; the clients' own models are not in it")
-                self.log("only a checkpoint has those; see the manual's page on personalization")
+                self.log("only a checkpoint has those; see docs/algorithms/personalization.md")
             elif self.series.main_metric is not None and (count := self.series.reporters()) > 1:
                 tested = self.series.count_furthest() if summary.consensus is None else count  # else tested again
                 roles = f"{count} roles" if tested == count else f"the {tested} of {count} roles that got furthest"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 import torch
 from torch import nn
@@ -11,12 +13,14 @@ from torch.utils.data import TensorDataset
 
 import rolecall as rc
 from rolecall.architectures import fedavg, fedrep, fedsgd, moon
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import Objective, TorchModel
 
 X = torch.randn(30, 6, generator=torch.Generator().manual_seed(1))
 Y = X[:, :3].argmax(1)
 DATA = [(TensorDataset(X + at, Y),) * 2 for at in range(2)]
 DERIVED = [lambda layer: prune.l1_unstructured(layer, "weight", 0.3), nn.utils.weight_norm, nn.utils.spectral_norm]
+GLOBAL_NET = None
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*weight_norm.*:FutureWarning")
 
@@ -30,8 +34,9 @@ def make_net(wrap=lambda layer: layer):
     return nn.Sequential(wrap(nn.Linear(6, 6)), nn.Tanh(), nn.Linear(6, 3))
 
 
-@pytest.mark.parametrize("source", ["received", "stored", "on_start"])
-@pytest.mark.parametrize("wrap", DERIVED)
+@pytest.mark.parametrize(
+    ("wrap", "source"), [*product(DERIVED, ["received", "stored"]), *product(DERIVED[:2], ["on_start"])]
+)
 def test_an_objective_reads_the_current_weight_of_a_pruned_or_normalized_layer(wrap, source):
     class Near(Objective):
         def on_start(self, net, context):
@@ -56,7 +61,7 @@ def test_an_objective_reads_the_current_weight_of_a_pruned_or_normalized_layer(w
     torch.testing.assert_close(dict(found), dict(net.state_dict()))
 
 
-@pytest.mark.parametrize("wrap", DERIVED)
+@pytest.mark.parametrize("wrap", DERIVED[:2])
 def test_an_own_test_reads_that_weight_too(wrap):
     def evaluate(net, loader, context):
         before = net[0].weight.clone()
@@ -65,6 +70,35 @@ def test_an_own_test_reads_that_weight_too(wrap):
 
     history = train(fedavg, TorchModel(make_net(wrap), evaluate=evaluate))
     assert {loss for _, loss in history.curve("client_loss")} == {0}
+
+
+class Attending(nn.Module):
+    """`forward` reads the weights of `out_proj` and `head` without calling them, so their hooks never run."""
+
+    def __init__(self, normalizes_head):
+        super().__init__()
+        torch.manual_seed(0)
+        self.attention, self.head = nn.MultiheadAttention(6, 2, batch_first=True), nn.Linear(6, 3)
+        nn.utils.spectral_norm(self.head if normalizes_head else self.attention.out_proj)
+
+    def forward(self, x):
+        mixed = self.attention(*[x[:, None]] * 3)[0][:, 0]
+        return nn.functional.linear(mixed, self.head.weight, self.head.bias)
+
+
+@pytest.mark.parametrize("normalizes_head", [False, True])
+def test_a_layer_that_is_never_called_is_not_normalized(normalizes_head):
+    class Checking(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            if not normalizes_head:
+                torch.testing.assert_close(context.received(inputs), outputs)
+
+    def evaluate(net, loader, context):
+        return {"loss": nn.functional.cross_entropy(net(X), Y).item()}
+
+    plain = train(fedavg, Attending(normalizes_head), DATA[:1])
+    own = train(fedavg, TorchModel(Attending(normalizes_head), evaluate=evaluate), DATA[:1], objective=Checking())
+    assert own.final == plain.final and own.last("client_loss") == pytest.approx(plain.last("client_loss"))
 
 
 class Adapted(nn.Module):
@@ -85,8 +119,17 @@ class Adapted(nn.Module):
 
 @pytest.mark.parametrize("hook", ["closure", "method", "no layer"])
 def test_a_hook_that_calls_a_layer_of_the_original_gets_a_warning(hook, caplog):
+    forget_warnings()
     TorchModel(Adapted(hook))
     assert ("a hook of Linear is a function that refers to layers" in caplog.text) == (hook == "closure")
+
+
+def test_so_does_a_hook_that_finds_the_module_in_a_global_variable(caplog, monkeypatch):
+    monkeypatch.setitem(globals(), "GLOBAL_NET", net := Adapted("method"))
+    net.body.register_forward_hook(lambda layer, args, outputs: GLOBAL_NET.adapter(outputs))
+    forget_warnings()
+    TorchModel(net)
+    assert "a hook of Linear is a function that refers to layers" in caplog.text
 
 
 class Halve(Objective):
@@ -135,6 +178,30 @@ def test_a_penalty_gets_the_inputs_as_they_were_before_forward(builder, options)
     assert train(builder, in_place, **options).final == train(builder, plain, **options).final
 
 
+def test_a_penalty_can_differentiate_by_an_input_that_was_changed_in_place():
+    class Differentiable(Scaling):
+        def forward(self, x):
+            return nn.Sequential.forward(self, x.div_(4).requires_grad_())
+
+    class Smooth(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            return torch.autograd.grad(outputs.sum(), inputs, create_graph=True)[0].square().mean()
+
+    net = Differentiable(*make_net())
+    assert train(fedavg, net, objective=Smooth()).final != train(fedavg, net).final
+
+
+@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
+@pytest.mark.parametrize("builder", [moon, fedrep])
+def test_a_reentrant_checkpoint_after_the_head_does_not_matter(builder):
+    class Squashing(nn.Sequential):
+        def forward(self, x):
+            return checkpoint(torch.tanh, super().forward(x), use_reentrant=True)
+
+    plain = train(builder, nn.Sequential(*make_net(), nn.Tanh()))
+    assert train(builder, Squashing(*make_net())).final.distance(plain.final) < 1e-6
+
+
 class Saving(nn.Module):
     def __init__(self, is_reentrant):
         super().__init__()
@@ -165,6 +232,7 @@ def test_a_named_head_in_a_reentrant_checkpoint_gets_a_warning(caplog):
 def test_a_personal_weight_that_is_tied_to_another_layer_gets_a_warning(local, warns, caplog):
     net = nn.Sequential(*(nn.Linear(6, 6) for _ in range(4)))
     net[2].weight, net.alias = net[1].weight, net[3]
+    forget_warnings()
     TorchModel(net, local=local)
     assert ("'1.weight' is personal too" in caplog.text) == ("is personal too" in caplog.text) == warns
 
@@ -172,22 +240,3 @@ def test_a_personal_weight_that_is_tied_to_another_layer_gets_a_warning(local, w
 def test_a_lazy_buffer_is_named():
     with pytest.raises(rc.errors.ConfigError, match=r"buffer '1\.running_mean' is not known yet"):
         TorchModel(nn.Sequential(nn.Linear(6, 6), nn.LazyBatchNorm1d(affine=False)))
-
-
-def test_fedrep_leaves_sparse_gradients_sparse():
-    seen = set()
-
-    class Watching(torch.optim.SGD):
-        def step(self):
-            grads = (each.grad for group in self.param_groups for each in group["params"] if each.shape == (50, 6))
-            seen.update(grad.is_sparse for grad in grads if grad is not None)
-            return super().step()
-
-    def run(sparse):
-        torch.manual_seed(0)
-        net = nn.Sequential(nn.Embedding(50, 6, sparse=sparse), nn.Linear(6, 3))
-        return train(fedrep, TorchModel(net, optimizer=Watching), [(TensorDataset(torch.arange(30), Y),) * 2]).final
-
-    found = run(True)
-    assert seen == {True}
-    assert found.distance(run(False)) < 1e-6

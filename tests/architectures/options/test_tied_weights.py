@@ -57,5 +57,7 @@ def test_a_weight_with_three_names_has_the_clients_value_under_each():
 
 
 def test_fedrep_does_not_take_the_bias_of_a_tied_layer_for_its_head():
-    with pytest.raises(rc.errors.RolecallError, match=r"'3.weight' is tied to '2.weight'.*local='3.\*'"):
+    with pytest.raises(
+        rc.errors.RolecallError, match=r"'3.weight' is tied to '2.weight'.*local=\['3.\*', '2.weight'\]"
+    ):
         rc.run_sync(fedrep.app(TorchModel(make_net(), loss="mse"), SITES, rounds=1))

@@ -59,16 +59,20 @@ class Entries(NamedTuple):
         names = {name: LOCAL + name for name in self.local}
         return self.state(module, self.local).select(names) if names else NO_TENSORS
 
-    def derive_weights(self, module: nn.Module) -> None:
-        """Compute each pruned or normalized `weight` from the values just loaded, as the next forward pass would."""
+    def derive_weights(self, module: nn.Module, *, is_frozen: bool = False) -> None:
+        """Compute each pruned or normalized `weight` from the values just loaded, as the next forward pass would.
+
+        That of `spectral_norm` only if the module `is_frozen`, in evaluation mode: it changes the outputs of a module
+        that reads a layer's weight and never calls the layer, as attention does with `out_proj`.
+        """
         if not any(name.endswith(("_orig", "_g")) for name in self.whole):
             return
-        with torch.no_grad():
-            for layer in module.modules():
-                for hook in list_forward_hooks(layer):
-                    if isinstance(hook, SpectralNorm):  # in training mode, a call would also change its vectors
-                        setattr(layer, hook.name, hook.compute_weight(layer, do_power_iteration=False))
-                    elif isinstance(hook, BasePruningMethod | WeightNorm):
+        kinds: Any = (BasePruningMethod, WeightNorm, *([SpectralNorm] if is_frozen else []))
+        uncalled = {layer.out_proj for layer in module.modules() if isinstance(layer, nn.MultiheadAttention)}
+        for layer in module.modules():
+            for hook in list_forward_hooks(layer):
+                if isinstance(hook, kinds) and not (isinstance(hook, SpectralNorm) and layer in uncalled):
+                    with torch.no_grad():
                         hook(layer, ())
 
     def fit(self, module: nn.Module, found: Tensors) -> bool:

@@ -155,9 +155,8 @@ class Minimization:
             gradients = {} if objective.is_additive else {name: parameters[name].grad for name in skipped}
             idle = {name for name, gradient in gradients.items() if gradient is None or not gradient.any()}
             given = {name: each for name, each in parameters.items() if name not in idle}
-            given = given if getattr(objective, "_only_drops_gradients", False) else _densify(given)
             with self._drawing():
-                returned = cast(Any, objective).adjust_gradients(given, self.context)
+                returned = cast(Any, objective).adjust_gradients(_densify(given), self.context)
             if returned is not None:
                 where = f"{type(objective).__name__}.adjust_gradients"
                 raise CallerError(f"{where} returned a value, which has no effect. Change each `.grad` instead.")
@@ -225,7 +224,7 @@ def _freeze(
         if name not in frozen:
             parameter.requires_grad_(False)
     _share_memory(module, {name: value for name, value in values.items() if name in copied}, [net, *others])
-    entries.derive_weights(module.eval())
+    entries.derive_weights(module.eval(), is_frozen=True)
     for layer in module.modules():
         if isinstance(layer, nn.TransformerEncoder):
             layer.use_nested_tensor = False  # that path gives zeros for padding, unlike `net` in training

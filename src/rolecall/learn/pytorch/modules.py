@@ -149,8 +149,9 @@ def _warn_of_layers(module: nn.Module) -> None:
 
 
 def _find_enclosed(function: FunctionType, owner: nn.Module) -> Iterator[nn.Parameter]:
-    """Yield the trainable parameters in a function's closure; of a module around `owner`, only those that it names."""
+    """Yield the trainable parameters that a function uses; of a module around `owner`, only those that it names."""
     used: list[object] = [inspect.unwrap(function, stop=inspect.ismethod), *(function.__defaults__ or ())]
+    used += [function.__globals__.get(name) for name in function.__code__.co_names]
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # an empty cell
             used.append(cell.cell_contents)

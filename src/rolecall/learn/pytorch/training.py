@@ -334,13 +334,13 @@ def _backward_part(
 def _keep_inputs(inputs: Any) -> Callable[[], Any]:
     """Return a function that gives the inputs as they are now, even if `forward` changes them in place.
 
-    Unchanged ones stay the same objects, so that a penalty can differentiate with respect to them.
+    Those that require gradients stay the same objects, so that a penalty can differentiate with respect to them.
     """
     tensors = [each for each in tree_leaves(inputs) if isinstance(each, torch.Tensor) and not each.is_inference()]
     kept = [(each, count_writes(each), each.clone()) for each in tensors]
 
     def read() -> Any:
-        changed = {id(each): copy for each, writes, copy in kept if count_writes(each) != writes}
+        changed = {id(x): copy for x, writes, copy in kept if count_writes(x) != writes and not x.requires_grad}
         return tree_map_only(torch.Tensor, lambda each: changed.get(id(each), each), inputs) if changed else inputs
 
     return read

@@ -265,7 +265,7 @@ class Build:
                 raise ConfigError(self.name, f"{name}= has no effect with these options", hint=f"Remove {name}=")
 
     def warn_of_two_lengths(self) -> None:
-        """Warn of a length of 1 beside one in the other unit; roles take it for a default, and refuse others."""
+        """Warn of `epochs=1` beside `local_steps`, and the reverse, which a role cannot tell from its default."""
         for used, ignored in ("epochs", "local_steps"), ("local_steps", "epochs"):
             if self.given.get(used) and self.defaults[used] is None and _is_same(self.given.get(ignored), 1):
                 reason = f"{used}={self.given[used]} overrides it"
