@@ -240,3 +240,25 @@ def test_a_personal_weight_that_is_tied_to_another_layer_gets_a_warning(local, w
 def test_a_lazy_buffer_is_named():
     with pytest.raises(rc.errors.ConfigError, match=r"buffer '1\.running_mean' is not known yet"):
         TorchModel(nn.Sequential(nn.Linear(6, 6), nn.LazyBatchNorm1d(affine=False)))
+
+
+def test_an_objective_without_a_penalty_sees_the_targets():
+    seen = []
+
+    class Watching(Objective):
+        def adjust_gradients(self, parameters, context):
+            seen.append(context.targets.sum().item())
+
+    train(fedavg, make_net(), DATA[:1], objective=Watching())
+    assert seen == [Y.sum().item()] * 3
+
+
+def test_a_module_may_hold_an_unregistered_wrapper_of_itself():
+    class Wrapper(nn.Module):
+        def __getattr__(self, name):
+            return super().__getattr__(name)
+
+    net = make_net()
+    net.helpers = {"average": Wrapper()}
+    net.helpers["average"].inner = net
+    assert train(fedavg, net).final == train(fedavg, make_net()).final

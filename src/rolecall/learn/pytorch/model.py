@@ -340,9 +340,8 @@ class TorchModel:
             raise ConfigError(repr(self), problem, hint=hint)
         for name, first in self._entries.ties.items():
             if name.startswith(prefixes[layers[-1]]) and first in trained and first not in head:
-                hint = (
-                    f"Untie them, or make both personal: TorchModel(Net, local=['{prefixes[layers[-1]]}*', {first!r}])"
-                )
+                both = [f"{prefixes[layers[-1]]}*", first]
+                hint = f"Untie them, or make both personal: TorchModel(Net, local={both})"
                 raise ConfigError(repr(self), f"the head's {name!r} is tied to {first!r} of the body", hint=hint)
         model = copy.deepcopy(self)
         body = {name: part for name, part in shared.items() if name not in head}

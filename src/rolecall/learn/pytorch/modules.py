@@ -190,7 +190,7 @@ def _deepcopy(value: Any, memo: dict[int, Any]) -> Any:
         made.__setstate__(_copy_state(value.__getstate__(), memo))  # type: ignore[no-untyped-call]
     elif kind is nn.Parameter:
         return value.__deepcopy__(memo)
-    elif isinstance(value, nn.Module):
+    elif isinstance(value, nn.Module) and any(find_uncompiled(layer) is not None for layer in value.modules()):
         return _follow_new_hooks(copy.deepcopy(value, memo))
     else:
         return copy.deepcopy(value, memo)

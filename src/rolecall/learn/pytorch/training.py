@@ -305,7 +305,7 @@ def _backward_part(
     with stream.drawing():
         with stream.reading() if reader.may_draw else nullcontext():
             inputs, targets = reader.read(batch)
-        read_unchanged = _keep_inputs(inputs) if minimization is not None and minimization.penalizing else None
+        read_unchanged = _keep_inputs(inputs) if minimization and minimization.penalizing else lambda: inputs
         try:
             outputs = technique.run(module, inputs)
         except ValueError as error:
@@ -316,7 +316,7 @@ def _backward_part(
         value = loss(outputs, targets)
         weight = loss.counted(outputs, targets, len(batch)) if is_part and not loss.is_sum else 1
         total = value
-        if minimization is not None and read_unchanged is not None:
+        if minimization is not None:
             with technique.casting(module):
                 given, wanted = technique.repairs.apply(read_unchanged()), reader.narrow(targets)
                 minimization.context._ignored_label = loss.ignored_label  # pyright: ignore[reportPrivateUsage]

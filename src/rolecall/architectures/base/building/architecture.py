@@ -267,7 +267,7 @@ class Build:
     def warn_of_two_lengths(self) -> None:
         """Warn of `epochs=1` beside `local_steps`, and the reverse, which a role cannot tell from its default."""
         for used, ignored in ("epochs", "local_steps"), ("local_steps", "epochs"):
-            if self.given.get(used) and self.defaults[used] is None and _is_same(self.given.get(ignored), 1):
+            if _is_same(self.given.get(ignored), 1) and self.given.get(used) and self.defaults[used] is None:
                 reason = f"{used}={self.given[used]} overrides it"
                 warn_of_no_effect(self.name, f"{ignored}=1", reason, "Give only one of them")
 
