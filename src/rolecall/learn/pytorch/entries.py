@@ -65,7 +65,7 @@ class Entries(NamedTuple):
         That of `spectral_norm` only if the module `is_frozen`, in evaluation mode: it changes the outputs of a module
         that reads a layer's weight and never calls the layer, as attention does with `out_proj`.
         """
-        if not any(name.endswith(("_orig", "_g")) for name in self.whole):
+        if not [name for name in self.whole if name.endswith(("_orig", "_g"))]:  # faster than a generator
             return
         kinds: Any = (BasePruningMethod, WeightNorm, *([SpectralNorm] if is_frozen else []))
         uncalled = {layer.out_proj for layer in module.modules() if isinstance(layer, nn.MultiheadAttention)}

@@ -336,8 +336,8 @@ def _keep_inputs(inputs: Any) -> Callable[[], Any]:
 
     Those that require gradients stay the same objects, so that a penalty can differentiate with respect to them.
     """
-    tensors = [each for each in tree_leaves(inputs) if isinstance(each, torch.Tensor) and not each.is_inference()]
-    kept = [(each, count_writes(each), each.clone()) for each in tensors]
+    leaves = [inputs] if isinstance(inputs, torch.Tensor) else tree_leaves(inputs)  # which is slow for a small batch
+    kept = [(x, count_writes(x), x.clone()) for x in leaves if isinstance(x, torch.Tensor) and not x.is_inference()]
 
     def read() -> Any:
         changed = {id(x): copy for x, writes, copy in kept if count_writes(x) != writes and not x.requires_grad}
