@@ -31,8 +31,9 @@ Given = Mapping[Source, Mapping[str, Sequence[Any]]]
 """The options of one contender by their source, each with all values of its sweep or with its only one."""
 
 _NAMES: Final = ("the shared", "the partial's", "the shared sweep of", "the contender's", "the contender's sweep of")
-_LIST_READERS: Final = {"transforms": read_transforms, "objective": read_objectives}
+LIST_READERS: Final = {"transforms": read_transforms, "objective": read_objectives}
 """Options whose values a user may expect to add up, such as an attack and a defence."""
+NOT_MERGED: Final = "Lists are not merged: to apply both, give them in one list"
 
 
 class _Place(NamedTuple):
@@ -100,8 +101,8 @@ def _describe_loss(given: Given, place: _Place, is_unused: bool) -> str | None:
     if len(lost) <= len(kept) and all(any(each <= other for other in kept) for each in lost):
         return None  # each value runs nevertheless
     text = f"{winner} replaces {place}{', which no run uses' if is_unused else ''}"
-    if place.key in _LIST_READERS and any(kept):
-        return f"{text}. Lists are not merged: to apply both, give them in one list"
+    if place.key in LIST_READERS and any(kept):
+        return f"{text}. {NOT_MERGED}"
     if is_unused or winner.source is Source.SHARED_SWEEP or winner.key != place.key:
         return f"{text}. Remove one of the two, or set it for each contender by name"
     return None
@@ -110,7 +111,7 @@ def _describe_loss(given: Given, place: _Place, is_unused: bool) -> str | None:
 def _list_items(key: str, value: Any) -> set[str]:
     """Return a value as text to compare: one for each transform or objective, and one in all for any other option."""
     value = read_option(key, value)
-    if key not in _LIST_READERS:
+    if key not in LIST_READERS:
         return {repr(value)}
     items = value if isinstance(value, list | tuple) else [value]
     return {_identify(key, item) for item in items if not means_none(item)}
@@ -119,6 +120,6 @@ def _list_items(key: str, value: Any) -> set[str]:
 def _identify(key: str, part: object) -> str:
     if isinstance(part, str):
         with suppress(ConfigError):  # a user's builder may have names of its own
-            (part,) = _LIST_READERS[key](part)
+            (part,) = LIST_READERS[key](part)
     fingerprint = Fingerprint()  # `repr` hides the attributes of a class with its own `__init__`
     return f"{fingerprint.reference(part)} {fingerprint.digest()}"

@@ -17,6 +17,7 @@ from rolecall.architectures import CATALOGUE
 from rolecall.architectures.base.families.elements import model_element
 from rolecall.comparing.contenders import Contender, OptionText, call_builder, find_contender, read_option
 from rolecall.comparing.planning import SharedWork, Variant, build_application
+from rolecall.comparing.precedence import LIST_READERS, NOT_MERGED
 from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.notices import warn_once
@@ -63,10 +64,9 @@ def read_overrides(overrides: Sequence[str], flag: str = "--set") -> dict[str, O
         if not equals or not key.strip():
             raise ConfigError(f"{flag} {text}", f"found {text!r}, expected KEY=VALUE")
         key, value = key.strip(), value.strip()
-        is_list = key.rpartition(".")[2] in ("transforms", "objective")
+        is_list = key.rpartition(".")[2] in LIST_READERS
         if is_list and (earlier := found.get(key, value)) != value and not any(map(means_none, (earlier, value))):
-            cure = "Lists are not merged: to apply both, give them in one list"
-            warn_once(f"{flag} {text} replaces {key}={earlier}. {cure}.")
+            warn_once(f"{flag} {text} replaces {key}={earlier}. {NOT_MERGED}.")
         found[key] = OptionText(value)
     return found
 

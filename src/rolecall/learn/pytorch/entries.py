@@ -106,7 +106,8 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     whole, names, masks = _parts(module), _names(module), _masks(module)
     norms, dropouts = _find_frozen_layers(module)  # before `exchange` freezes more
     personal = _chosen("local", local, names) - masks
-    _warn_of_personal_ties(module, local, [names[first] for first in sorted(personal)])
+    named = _chosen("local", local, {name: [name] for name in whole})
+    _warn_of_personal_ties(module, [name for first in sorted(personal) for name in names[first] if name not in named])
     if exchange is None:
         shared = {first for first in names if whole[first] != "frozen"} - personal - masks
     else:
@@ -144,15 +145,12 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     return Entries(whole, sent, kept, own, frozen_norms, ties, tuple(sorted(masks)), tuple(dropouts))
 
 
-def _warn_of_personal_ties(module: nn.Module, local: Patterns, personal: Iterable[list[str]]) -> None:
-    """Warn of a weight that `local` names in one layer but not in another; a layer with two names is one layer."""
-    patterns = [local] if isinstance(local, str) else local
-    for names in personal:
-        for name in (name for name in names if not any(fnmatchcase(name, pattern) for pattern in patterns)):
-            [value] = select_entries(module, [name]).values()
-            if sum(any(each is value for each in layer.parameters(recurse=False)) for layer in module.modules()) > 1:
-                problem = f"{name!r} is personal too, and is not sent, since it is tied to a weight that local= names"
-                warn_once(f"{type(module).__name__}: {problem}. Untie them, or add it to local=.")
+def _warn_of_personal_ties(module: nn.Module, unnamed: Sequence[str]) -> None:
+    """Warn of personal entries that `local` has not named, unless they belong to one layer with two names."""
+    for name, value in select_entries(module, unnamed).items() if unnamed else ():
+        if sum(any(each is value for each in layer.parameters(recurse=False)) for layer in module.modules()) > 1:
+            problem = f"{name!r} is personal too, and is not sent, since it is tied to a weight that local= names"
+            warn_once(f"{type(module).__name__}: {problem}. Untie them, or add it to local=.")
 
 
 def _find_frozen_layers(module: nn.Module) -> tuple[list[str], list[str]]:
