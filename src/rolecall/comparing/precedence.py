@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
@@ -31,7 +31,10 @@ Given = Mapping[Source, Mapping[str, Sequence[Any]]]
 """The options of one contender by their source, each with all values of its sweep or with its only one."""
 
 _NAMES: Final = ("the shared", "the partial's", "the shared sweep of", "the contender's", "the contender's sweep of")
-LIST_READERS: Final = {"transforms": read_transforms, "objective": read_objectives}
+LIST_READERS: Final[Mapping[str, Callable[[Any], Sequence[Any]]]] = {
+    "transforms": read_transforms,
+    "objective": read_objectives,
+}
 """Options whose values a user may expect to add up, such as an attack and a defence."""
 NOT_MERGED: Final = "Lists are not merged: to apply both, give them in one list"
 
