@@ -251,3 +251,17 @@ def test_rounds_that_only_some_roles_report_are_not_delayed() -> None:
     for round in (1, 2, 3):
         progress.record(metric("node1/worker", float(round), round=round, accuracy=0.5))
     assert out.getvalue().splitlines()[3:] == ["round 3/3  accuracy 0.5000     3.0 s  (from 1 role)"]
+
+
+def test_a_round_waits_for_the_test_score_that_the_last_one_had() -> None:
+    progress = PlainProgress(out := io.StringIO())
+    progress.started(PLAN)
+    for r in (1, 2, 3, 4):
+        progress.record(metric("server/coordinator", r, round=r, client_accuracy=0.5))
+        progress.record(metric("server/coordinator", r, round=r, personal_accuracy=0.5))
+        if r != 3:
+            progress.record(metric("server/coordinator", r, round=r, accuracy=r / 10))
+        if r == 2:
+            assert out.getvalue().splitlines()[-1].startswith("round 2/3  personal_accuracy 0.5000  accuracy 0.2000")
+    progress.finished(SUMMARY)
+    assert [line[:7] for line in out.getvalue().splitlines()[1:5]] == [f"round {r}" for r in (1, 2, 3, 4)]

@@ -62,6 +62,7 @@ class PlainProgress:
         self._partly_shown: set[float] = set()
         self._shown: float | None = None
         self._shown_reports = 0
+        self._shown_measures: set[str] = set()
         self._shown_at_s = float("-inf")
         self._latest_s = 0.0
         self._dead_letters = 0
@@ -84,6 +85,8 @@ class PlainProgress:
                 x = self.series.add(record)
                 if x is not None:
                     self.moved(x, record.time_s)
+                elif self._current != self._shown and not self._shown_measures.isdisjoint(record.values):
+                    self._flush_if_complete()
             case DeadLetter():
                 self._dead_letter(record)
             case LogLine() if record.source == DEPLOYMENT and record.level == "info":
@@ -99,6 +102,7 @@ class PlainProgress:
             self._source, self._current, self._shown = source, None, None
             self._reports.clear()
             self._partly_shown.clear()
+            self._shown_measures.clear()
         if x != self._current:
             self._flush()
             if self._current is not None and not self._is_partial(self._current):
@@ -108,10 +112,17 @@ class PlainProgress:
         if x == self._shown:
             self._shown_reports = min(self._reports[x], self._count_reporters())
         self._latest_s = time_s
+        self._flush_if_complete()
+
+    def _flush_if_complete(self) -> None:
+        if (x := self._current) is None:
+            return
         # In the first round, other metrics may come before the main one.
         known = self._shown is not None or self.series.primary == (self.series.named or "accuracy")
         # Not all roles may log it, so as many as in the last line are enough.
-        if known and self._reports[x] >= (self._shown_reports if self._shown is not None else self._count_reporters()):
+        enough = self._reports[x] >= (self._shown_reports if self._shown is not None else self._count_reporters())
+        # With personal models, the server tests its own model after it has logged the main metric.
+        if known and enough and (not self._shown_measures or self._shown_measures <= self.series.at(x).keys()):
             self._flush()
 
     def _count_reporters(self) -> int:
@@ -215,6 +226,8 @@ class PlainProgress:
         self._shown_reports = min(self._reports[x], self._count_reporters())
         (self._partly_shown.add if is_partial else self._partly_shown.discard)(x)
         self._shown, self._shown_at_s = x, self._latest_s
+        if clock == "round":
+            self._shown_measures = self.series.at(x).keys() & MEASURES
         took = "" if clock == "time_s" else f"  {self._latest_s:6.1f} s"
         part = f"  (from {_count(self._reports[x], 'role')})" if is_partial else ""
         self.log(f"{self._position(x)}  {self.values_at(x)}{took}{part}")
