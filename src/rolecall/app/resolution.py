@@ -341,7 +341,7 @@ class RoleChecks:
                 if problem := signature.misfit(option, value):
                     is_word = isinstance(value, str) and value.lower() == "none"
                     is_name = type(value) is int and signature.hints[option] == str | None
-                    hint = f"If it is meant as text, quote it, as in --set '{option}=\"{value}\"'" if is_name else ""
+                    hint = f'For text, give "{value}", or --set \'{option}="{value}"\'' if is_name else ""
                     yield problem, "For no value, write null" if is_word else hint, option
             elif not signature.takes_any:
                 hint = nearest(option, named) + few("options", list(named))

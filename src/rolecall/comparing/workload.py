@@ -65,7 +65,9 @@ def read_overrides(overrides: Sequence[str], flag: str = "--set") -> dict[str, O
             raise ConfigError(f"{flag} {text}", f"found {text!r}, expected KEY=VALUE")
         key, value = key.strip(), value.strip()
         is_list = key.rpartition(".")[2] in LIST_READERS
-        if is_list and (earlier := found.get(key, value)) != value and not any(map(means_none, (earlier, value))):
+        earlier = found.get(key, value)
+        is_removal = value == "[]" or any(map(means_none, (earlier, value)))
+        if is_list and not is_removal and earlier.strip("[]") not in value:
             warn_once(f"{flag} {text} replaces {key}={earlier}. {NOT_MERGED}.")
         found[key] = OptionText(value)
     return found

@@ -132,6 +132,16 @@ def test_so_does_a_hook_that_finds_the_module_in_a_global_variable(caplog, monke
     assert "a hook of Linear is a function that refers to layers" in caplog.text
 
 
+def test_an_attribute_is_not_taken_for_the_global_variable_of_its_name(caplog, monkeypatch):
+    net = make_net()
+    monkeypatch.setitem(globals(), "adapter", nn.Linear(6, 6))
+    net[0].adapter = globals()["adapter"]
+    net[0].register_forward_hook(lambda layer, args, outputs: layer.adapter(outputs))
+    forget_warnings()
+    TorchModel(net)
+    assert "refers to layers" not in caplog.text
+
+
 class Halve(Objective):
     def on_start(self, net, context):
         last = [layer for layer in net.modules() if isinstance(layer, nn.Linear)][-1]
@@ -178,7 +188,7 @@ def test_a_penalty_gets_the_inputs_as_they_were_before_forward(builder, options)
     assert train(builder, in_place, **options).final == train(builder, plain, **options).final
 
 
-def test_a_penalty_can_differentiate_by_an_input_that_was_changed_in_place():
+def test_a_penalty_can_differentiate_by_an_input_that_was_changed_in_place(caplog):
     class Differentiable(Scaling):
         def forward(self, x):
             return nn.Sequential.forward(self, x.div_(4).requires_grad_())
@@ -189,17 +199,32 @@ def test_a_penalty_can_differentiate_by_an_input_that_was_changed_in_place():
 
     net = Differentiable(*make_net())
     assert train(fedavg, net, objective=Smooth()).final != train(fedavg, net).final
+    assert "`penalty` gets the changed values" in caplog.text
 
 
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
 @pytest.mark.parametrize("builder", [moon, fedrep])
-def test_a_reentrant_checkpoint_after_the_head_does_not_matter(builder):
+@pytest.mark.parametrize("calls_layer", [False, True])
+def test_outputs_of_a_reentrant_checkpoint_are_refused_whatever_it_hides(builder, calls_layer):
+    class Hiding(nn.Sequential):
+        def forward(self, x):
+            head = self[2] if calls_layer else lambda hidden: nn.functional.linear(hidden, self[2].weight)
+            outputs = checkpoint(head, self[0](x).tanh(), use_reentrant=True)
+            self.probe = self[0](x).detach()
+            return outputs
+
+    with pytest.raises(rc.errors.ApplicationFailed, match="use_reentrant=False"):
+        train(builder, Hiding(*make_net()))
+
+
+@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
+def test_a_reentrant_checkpoint_after_a_named_head_does_not_matter():
     class Squashing(nn.Sequential):
         def forward(self, x):
             return checkpoint(torch.tanh, super().forward(x), use_reentrant=True)
 
-    plain = train(builder, nn.Sequential(*make_net(), nn.Tanh()))
-    assert train(builder, Squashing(*make_net())).final.distance(plain.final) < 1e-6
+    plain = train(moon, nn.Sequential(*make_net(), nn.Tanh()))
+    assert train(moon, Squashing(*make_net()), head="2").final.distance(plain.final) < 1e-6
 
 
 class Saving(nn.Module):
@@ -253,12 +278,41 @@ def test_an_objective_without_a_penalty_sees_the_targets():
     assert seen == [Y.sum().item()] * 3
 
 
-def test_a_module_may_hold_an_unregistered_wrapper_of_itself():
+@pytest.mark.parametrize("wrap", [lambda layer: layer, lambda layer: torch.compile(layer, backend="eager")])
+def test_a_module_may_hold_an_unregistered_wrapper_of_itself(wrap):
     class Wrapper(nn.Module):
         def __getattr__(self, name):
             return super().__getattr__(name)
 
-    net = make_net()
+    net = make_net(wrap)
     net.helpers = {"average": Wrapper()}
     net.helpers["average"].inner = net
-    assert train(fedavg, net).final == train(fedavg, make_net()).final
+    assert train(fedavg, net).final == train(fedavg, make_net(wrap)).final
+
+
+def score_outputs(net, loader, context):
+    return {"loss": net(X).square().mean().item()}
+
+
+@pytest.mark.parametrize(
+    ("builder", "model_options", "options"),
+    [
+        (fedavg, {}, {}),
+        (fedavg, {"batched": True}, {}),
+        (fedavg, {"evaluate": score_outputs}, {}),
+        (fedavg, {"metrics": {"top": lambda outputs, targets: outputs.max()}}, {"devices": "phone"}),
+        (fedsgd, {}, {}),
+        (fedrep, {}, {}),
+        (moon, {}, {}),
+    ],
+)
+def test_an_override_of_train_need_not_return_the_module(builder, model_options, options):
+    class Silent(nn.Sequential):
+        def train(self, mode=True):
+            super().train(mode)
+
+    plain, silent = (
+        train(builder, TorchModel(kind(*make_net(), nn.Dropout(0.1)), **model_options), **options)
+        for kind in (nn.Sequential, Silent)
+    )
+    assert silent.final == plain.final and silent.curve("client_loss") == plain.curve("client_loss")

@@ -26,7 +26,7 @@ from rolecall.learn.pytorch.losses import Criterion, Numbers
 from rolecall.learn.pytorch.measuring import Measurement, Metrics
 from rolecall.learn.pytorch.metric_inputs import Scale, probe_scale, takes_scores
 from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
-from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs
+from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs, set_mode
 from rolecall.learn.pytorch.shared_state import find_shared_state
 from rolecall.learn.pytorch.training import Batch, has_batch_norm, needs_pairs, sample_batch
 
@@ -151,7 +151,7 @@ class Batching:
     def stream(self, data: Dataset, seed: int, step: int = 0, *, training: bool = True) -> DrawStream:
         """Return where training or testing draws from; batches numbered apart have a stream each."""
         if training not in self._draws:
-            used = self._try(data, lambda module, inputs: draws(module.train(training), inputs))
+            used = self._try(data, lambda module, inputs: draws(set_mode(module, training=training), inputs))
             policy = DrawPolicy.from_trial_pass(self._name_job(training), used)
             self._draws.setdefault(training, _choose_policy(policy, self._module) if used else policy)
         policy, has_items = self._draws[training], isinstance(data, ItemDataset)
@@ -209,7 +209,7 @@ class Batching:
     def _try_inputs(self, data: Dataset) -> InputRepairs:
         def run_once(module: nn.Module, inputs: Inputs) -> InputRepairs:
             with PrivateRandom(0).drawing(once=True), torch.no_grad():
-                return run_with_repairs(module.train(), inputs, self.known_repairs)[1]
+                return run_with_repairs(set_mode(module, training=True), inputs, self.known_repairs)[1]
 
         with suppress(Exception):  # training reports the error, with its own batch
             first = self._sample(data, self._module, count=1)
@@ -266,7 +266,7 @@ class Batching:
             hint = "Name the head, as in TorchModel(Net, local='fc.*')"
             with self._trial_copy() as module:
                 try:
-                    watch, inputs = HeadWatch(module.eval()), self._sample(data, module, count=2)
+                    watch, inputs = HeadWatch(set_mode(module, training=False)), self._sample(data, module, count=2)
                     with PrivateRandom(0).drawing(once=True), torch.enable_grad():
                         outputs = run_with_repairs(module, inputs)[0]
                 except Exception:  # such as a module that only a function of the user's can call
@@ -312,7 +312,7 @@ class Batching:
 
 def _changes_constants(module: nn.Module, inputs: Inputs) -> bool:
     before = checksums_of_constants(module)
-    draws(module.train(), inputs)
+    draws(set_mode(module, training=True), inputs)
     return checksums_of_constants(module) != before
 
 

@@ -62,8 +62,8 @@ class Entries(NamedTuple):
     def derive_weights(self, module: nn.Module, *, is_frozen: bool = False) -> None:
         """Compute each pruned or normalized `weight` from the values just loaded, as the next forward pass would.
 
-        That of `spectral_norm` only if the module `is_frozen`, in evaluation mode: it changes the outputs of a module
-        that reads a layer's weight and never calls the layer, as attention does with `out_proj`.
+        `spectral_norm` is applied only if the module `is_frozen`, in evaluation mode. Otherwise training would change
+        for a module that reads a layer's weight and never calls the layer, as attention does with `out_proj`.
         """
         if not [name for name in self.whole if name.endswith(("_orig", "_g"))]:  # faster than a generator
             return

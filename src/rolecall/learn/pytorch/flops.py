@@ -12,7 +12,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import flop_registry
 
 from rolecall.learn.pytorch.internals import TorchDispatchMode, tree_leaves
-from rolecall.learn.pytorch.reading import Inputs, run_with_repairs
+from rolecall.learn.pytorch.reading import Inputs, run_with_repairs, set_mode
 
 
 class _FlopCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
@@ -53,7 +53,7 @@ def count_flops(module: nn.Module, inputs: Inputs) -> int:
     counter = _FlopCounter()  # type: ignore[no-untyped-call]
     try:
         with torch.enable_grad(), sdpa_kernel(SDPBackend.MATH), counter:
-            outputs = run_with_repairs(module.train(), inputs)[0]
+            outputs = run_with_repairs(set_mode(module, training=True), inputs)[0]
             tensors = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, torch.Tensor) and leaf.requires_grad]
             if tensors:
                 torch.autograd.backward([tensor.sum() for tensor in tensors])

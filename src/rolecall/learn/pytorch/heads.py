@@ -41,7 +41,6 @@ class HeadWatch:
         self._producers: dict[object, str] = {}
         self._is_time_major: bool | None = None
         self._repeated: set[str] = set()
-        self._is_last_layer_hidden = False
         self._hooks = {name: self._watch(name, layer) for name, layer in layers.items()}
         self._reset_hook = module.register_forward_pre_hook(lambda *_: self._inputs.clear())
 
@@ -50,7 +49,6 @@ class HeadWatch:
             (self._repeated.add if name in self._inputs else self._repeated.discard)(name)
             self._inputs[name] = next(iter((*args, *kwargs.values())), None)
             if self._head is None:
-                self._is_last_layer_hidden = not torch.is_grad_enabled()
                 self._producers |= dict.fromkeys(_list_nodes(outputs), name)
 
         return layer.register_forward_hook(record, with_kwargs=True)
@@ -67,7 +65,7 @@ class HeadWatch:
             seen.add(node)
             if node in self._producers:
                 found.add(self._producers[node])
-            elif self._is_last_layer_hidden and type(node).__name__ == "CheckpointFunctionBackward":
+            elif type(node).__name__ == "CheckpointFunctionBackward":
                 problem = "its outputs come from a reentrant checkpoint, which hides the layers that produce them"
                 raise ConfigError(type(self._module).__name__, problem, hint="Give checkpoint() use_reentrant=False")
             elif hasattr(node, "variable") and node.variable in matrices:  # used without a layer, as in `F.linear`

@@ -20,7 +20,7 @@ from torch.overrides import TorchFunctionMode
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn.pytorch.internals import add_kernel, call_backend, may_be_compiled, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.module_pool import memories
-from rolecall.learn.pytorch.reading import Inputs, run
+from rolecall.learn.pytorch.reading import Inputs, run, set_mode
 
 _ANY_LAYOUT: Final = frozenset(
     getattr(owner, name)
@@ -138,7 +138,7 @@ def try_channels_last(module: nn.Module, inputs: Inputs) -> bool:
 
     This finds code that the mode cannot intercept, such as TorchScript functions and C++ extensions.
     """
-    before = memories(module.eval())
+    before = memories(set_mode(module, training=False))
     try:
         with PrivateRandom(0).drawing(once=True), torch.no_grad():
             found = tree_leaves(_run_converted(module, inputs, is_trial=True))

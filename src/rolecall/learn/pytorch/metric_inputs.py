@@ -22,7 +22,7 @@ from rolecall.learn.pytorch.metric_states import (
     squash_scores,
 )
 from rolecall.learn.pytorch.metric_values import widen_regression
-from rolecall.learn.pytorch.reading import HALF_PRECISION, Inputs, run
+from rolecall.learn.pytorch.reading import HALF_PRECISION, Inputs, run, set_mode
 
 Pair = tuple[Any, Any]
 Scale = Literal["logits", "labels", "unknown"]
@@ -143,7 +143,7 @@ def takes_scores(metric: object) -> bool:
 def probe_scale(loss: Criterion, module: nn.Module, inputs: Inputs, targets: Any) -> Scale:
     """Return what the outputs of a module are, if they come straight from linear or convolutional layers."""
     with PrivateRandom(0).drawing(once=True), torch.enable_grad():
-        outputs = scores(run(module.eval(), inputs))
+        outputs = scores(run(set_mode(module, training=False), inputs))
         if not _is_linear(outputs.grad_fn):
             return "unknown"
         return "labels" if type(loss) is Numbers or _fits_labels(loss.function, outputs, targets) else "logits"

@@ -224,7 +224,8 @@ def _freeze(
         if name not in frozen:
             parameter.requires_grad_(False)
     _share_memory(module, {name: value for name, value in values.items() if name in copied}, [net, *others])
-    entries.derive_weights(module.eval(), is_frozen=True)
+    module.eval()
+    entries.derive_weights(module, is_frozen=True)
     for layer in module.modules():
         if isinstance(layer, nn.TransformerEncoder):
             layer.use_nested_tensor = False  # that path gives zeros for padding, unlike `net` in training

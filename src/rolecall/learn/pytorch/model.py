@@ -829,7 +829,8 @@ class TorchModel:
         with self._borrowed(params, data, may_write=True) as module, stream.drawing():
             self._entries.derive_weights(module)
             loader = make_loader(data, module, lambda epoch: batches, batch_size=size, seed=0)
-            found = measured_by("evaluate", function, module.eval(), loader, context)
+            module.eval()
+            found = measured_by("evaluate", function, module, loader, context)
         if function is self._test and (name := next((name for name in self._metrics if name not in found), None)):
             warn_once(f"TorchModel: tests do not measure {name!r}, since evaluate= replaces metrics=. Return it there.")
         return Score(found.pop("accuracy", math.nan), found.pop("loss", math.nan), len(data), found)

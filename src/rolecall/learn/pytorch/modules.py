@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import copyreg
+import dis
 import inspect
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
@@ -30,6 +31,7 @@ from rolecall.learn.pytorch.internals import (
 )
 
 _INITIAL = 0  # a purpose of a seed
+_WITH_COMPILED_PARTS = -1  # a key in the memo of a copy, which is the id of no object
 _ATOMS = frozenset((type(None), bool, int, float, str))
 _TABLES = frozenset(vars(nn.Module()))  # what every module has
 
@@ -151,7 +153,8 @@ def _warn_of_layers(module: nn.Module) -> None:
 def _find_enclosed(function: FunctionType, owner: nn.Module) -> Iterator[nn.Parameter]:
     """Yield the trainable parameters that a function uses; of a module around `owner`, only those that it names."""
     used: list[object] = [inspect.unwrap(function, stop=inspect.ismethod), *(function.__defaults__ or ())]
-    used += [function.__globals__.get(name) for name in function.__code__.co_names]
+    steps = dis.get_instructions(function)  # `co_names` has the names of attributes too
+    used += [function.__globals__.get(step.argval) for step in steps if step.opname == "LOAD_GLOBAL"]
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # an empty cell
             used.append(cell.cell_contents)
@@ -168,6 +171,8 @@ def duplicate(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.Modul
     """Return `copy.deepcopy(module, memo)` with the attributes of parameters, which torch drops and Opacus needs."""
     memo = {} if memo is None else memo
     result: nn.Module = _deepcopy(module, memo)
+    for part in memo.pop(_WITH_COMPILED_PARTS, ()):
+        _follow_new_hooks(part)
     for parameter in name_parameters(module).values():
         if type(parameter) is nn.Parameter and vars(parameter) and id(parameter) in memo:
             vars(memo[id(parameter)]).update(vars(parameter))
@@ -191,20 +196,21 @@ def _deepcopy(value: Any, memo: dict[int, Any]) -> Any:
     elif kind is nn.Parameter:
         return value.__deepcopy__(memo)
     elif isinstance(value, nn.Module) and any(find_uncompiled(layer) is not None for layer in value.modules()):
-        return _follow_new_hooks(copy.deepcopy(value, memo))
+        made = copy.deepcopy(value, memo)
+        memo.setdefault(_WITH_COMPILED_PARTS, []).append(made)  # it may refer to a module that is not complete yet
+        return made
     else:
         return copy.deepcopy(value, memo)
     memo.setdefault(id(memo), []).append(value)  # so that no other object gets its id
     return made
 
 
-def _follow_new_hooks(module: nn.Module) -> nn.Module:
+def _follow_new_hooks(module: nn.Module) -> None:
     """Have the compiled parts of a copy run eagerly while they have added hooks, which cached code would skip."""
     for layer in module.modules():
         if (inner := find_uncompiled(layer)) is not None and "forward" in vars(layer):
             tables = [(table, set(table)) for part in inner.modules() for table in list_hook_tables(part)]
             vars(layer)["forward"] = partial(_run_compiled_part, layer.forward, inner, tables)
-    return module
 
 
 def _run_compiled_part(

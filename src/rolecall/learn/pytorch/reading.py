@@ -51,6 +51,12 @@ class InputRepairs(NamedTuple):
 NO_REPAIRS: Final = InputRepairs()
 
 
+def set_mode(module: nn.Module, *, training: bool) -> nn.Module:
+    """Call `train()` or `eval()` and return the module, which an override of them may not do."""
+    (module.train if training else module.eval)()
+    return module
+
+
 def run(module: nn.Module, inputs: Inputs) -> Any:
     """Return what a module makes of a batch: `module(x)`, `module(*parts)` or `module(**columns)`."""
     return run_with_repairs(module, inputs)[0]

@@ -36,7 +36,7 @@ from rolecall.learn.pytorch.measuring import Metrics, accumulators
 from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import PLAIN, ModulePool
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed, Steering, Steps
-from rolecall.learn.pytorch.reading import BatchReader, Inputs, run
+from rolecall.learn.pytorch.reading import BatchReader, Inputs, run, set_mode
 from rolecall.learn.pytorch.technique import Technique
 from rolecall.learn.pytorch.training import Batch, one_thread, sample_batch
 
@@ -184,7 +184,7 @@ def _treats_samples_alone(module: nn.Module, inputs: Inputs) -> bool:
     generator = torch.Generator().manual_seed(0)
     for parameter in (each for each in module.parameters() if each.requires_grad):  # weights of 0 would hide a layer
         parameter.add_(torch.randn(parameter.shape, generator=generator).to(parameter), alpha=0.1)
-    two = run(module.train(), tree_map(lambda leaf: leaf[:2].clone(), inputs))
+    two = run(set_mode(module, training=True), tree_map(lambda leaf: leaf[:2].clone(), inputs))
     five = run(module, inputs)
     if not isinstance(five, torch.Tensor) or len(five) != 5 or five[:2].shape != two.shape:
         return False
@@ -283,7 +283,7 @@ def _require_same(
     `vmap` refuses much, and not all: a parameter that a module also keeps in a list is the whole stack there.
     """
     with client.model.copies.borrowed(client.state, next(iter(state.values())).device) as module:
-        loss(run(module.train(), inputs), targets).backward()  # type: ignore[no-untyped-call]
+        loss(run(set_mode(module, training=True), inputs), targets).backward()  # type: ignore[no-untyped-call]
         alone = {name: value.grad.to_dense() for name, value in module.named_parameters() if value.grad is not None}
         largest = max(gradient.abs().max() for gradient in alone.values())
         for name, gradient in alone.items():

@@ -35,7 +35,7 @@ from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import WorkingCopy, memories
 from rolecall.learn.pytorch.opacus_noise import warn_of_penalties
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
-from rolecall.learn.pytorch.reading import BatchReader, Inputs, run_trial
+from rolecall.learn.pytorch.reading import BatchReader, Inputs, run_trial, set_mode
 from rolecall.learn.pytorch.residence import capture, copy_values
 from rolecall.learn.pytorch.technique import Technique
 from rolecall.runtime.hosting.computing import usable_cores
@@ -94,7 +94,7 @@ def needs_pairs(module: nn.Module, sample: Inputs) -> bool:
         return True
     try:
         with PrivateRandom(0).drawing(once=True):
-            run_trial(module.train(), sample)
+            run_trial(set_mode(module, training=True), sample)
     except ValueError as error:  # it normalises by a function, not by a layer
         return _TOO_FEW in str(error)
     return False
@@ -340,8 +340,17 @@ def _keep_inputs(inputs: Any) -> Callable[[], Any]:
     kept = [(x, count_writes(x), x.clone()) for x in leaves if isinstance(x, torch.Tensor) and not x.is_inference()]
 
     def read() -> Any:
-        changed = {id(x): copy for x, writes, copy in kept if count_writes(x) != writes and not x.requires_grad}
-        return tree_map_only(torch.Tensor, lambda each: changed.get(id(each), each), inputs) if changed else inputs
+        changed = {id(x): copy for x, writes, copy in kept if count_writes(x) != writes}
+        return tree_map_only(torch.Tensor, lambda each: restore(each, changed), inputs) if changed else inputs
+
+    def restore(x: torch.Tensor, changed: dict[int, torch.Tensor]) -> torch.Tensor:
+        if id(x) in changed and x.requires_grad:
+            warn_once(
+                "`forward` changes an input in place that requires gradients, so `penalty` gets the changed values, "
+                "and a second model would change them again. Use an out-of-place operation."
+            )
+            return x
+        return changed.get(id(x), x)
 
     return read
 
@@ -390,7 +399,8 @@ def score(
         measurement.add(outputs, targets, of_batch)
 
     reader = BatchReader(data, module, for_function=loss.is_function)
-    _test_batches(module.eval(), data, reader, stream, technique, borrow, add)
+    module.eval()
+    _test_batches(module, data, reader, stream, technique, borrow, add)
     metrics = measurement.values()
     labels = int(hits.count) if hits.count == losses.count != len(data) else None
     return Score(metrics.pop("accuracy", hits.value), losses.value, len(data), metrics, labels, measurement.states())
@@ -436,7 +446,7 @@ def _test_batches(
     with ExitStack() as stack:
         if pays and _threaded.acquire(blocking=False):
             stack.callback(_threaded.release)
-            copies = [module, *(stack.enter_context(borrow()).eval() for _ in range(threads - 1))]
+            copies = [module, *(set_mode(stack.enter_context(borrow()), training=False) for _ in range(threads - 1))]
             test(rest, copies, stack.enter_context(ThreadPoolExecutor(threads, initializer=one_thread)).map)
         else:
             test(rest, [module])
