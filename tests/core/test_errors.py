@@ -80,7 +80,7 @@ def test_a_message_is_made_of_whole_sentences(error: RolecallError) -> None:
         (
             EXAMPLES[22],
             "a/b: peers.train: 1 of the 3 required replies arrived. a/c: ValueError: no. "
-            "To accept fewer, use `group.within(quorum=...)`.",
+            "To accept fewer, lower `quorum=` of the builder or of `group.within`.",
         ),
     ],
 )

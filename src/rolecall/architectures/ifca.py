@@ -104,7 +104,10 @@ class ClusterCoordinator(PersonalCoordinator):
         state, models, round = self.clustering, list(self.clustering.models), self.state.round + 1
         state.of |= {who: index for who, index in self._choices.items() if who in sent}
         groups = [{who: sent[who] for who in sent if state.of[who] == index} for index in range(self.clusters)]
-        least = min(self.least_updates, max(map(len, groups)))  # if no cluster has enough, the rule raises its error
+        least = min(self.least_updates, max(map(len, groups)))  # with too few selected, the rule raises its error
+        if least < self.least_updates <= len(self._selected):
+            where, hint = f"round {round}: the rule's largest cluster", "Select more, or set quorum=0 to skip the round"
+            raise rc.errors.QuorumMissed(where, self.least_updates, least, {}, hint=hint)
         for index, updates in enumerate(groups):
             if len(updates) >= least:
                 await self.aggregator._announce_round(round, f"cluster{index}")  # pyright: ignore[reportPrivateUsage]

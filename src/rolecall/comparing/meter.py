@@ -28,6 +28,7 @@ from rolecall.core.records import Metric, Record
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.models import HeldModel, StateSummary, memory_of, params_of, round_of, whole_model
 from rolecall.learn import Dataset, Scorable, personal
+from rolecall.observe.events import absences
 from rolecall.runtime.hosting.role_host import RoleInstance
 from rolecall.sim.loop.loop import simulate
 from rolecall.testing.harness import Simulation
@@ -105,6 +106,10 @@ def measure(
     if tests.points and not tests.points[-1].samples:
         text = "%s: no model was trained within the budget of %g %s, so the result is that of the initial model."
         logger.warning(text, app.name, budget, UNIT_NAMES[unit])
+    if absent := absences(meter.exclusions):
+        role = max(absent, key=lambda who: absent[who].rounds)
+        among = f"{len(absent):,} roles were excluded. The most often: " if len(absent) > 1 else ""
+        logger.warning("%s: %s%s", app.name, among, absent[role].told(role, None))
     return Measured(points=tests.points, models=len(meter.models), wall_s=time.perf_counter() - began)
 
 
@@ -134,6 +139,7 @@ class _Meter:
         self._clusters: list[Tensors] = []  # the models that clients choose from, as they were when `models` were read
         self.models: dict[RoleId, HeldModel] = {}
         self._client_models: dict[RoleId, HeldModel] = {}  # as they were when `models` were read
+        self.exclusions: list[Metric] = []
         self._app = app
         self._tests = tests
         self._unit = unit
@@ -226,6 +232,8 @@ class _Meter:
         trained, node = record.values.get("trained"), record.role.home
         if not isinstance(trained, int):
             self._poll(node)
+            if "left_out" in record.values:
+                self.exclusions.append(record)
             if isinstance(epsilon := record.values.get("epsilon"), float):
                 self._epsilon = finite_or_none(epsilon)
             if isinstance(epsilon := record.values.get("simulated_epsilon"), float):

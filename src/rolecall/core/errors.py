@@ -355,7 +355,11 @@ class QuorumMissed(RolecallError):
     ) -> None:
         reasons = _reasons(failures) or "The group has too few members"
         if hint is None:
-            hint = "To accept fewer, use `group.within(quorum=...)`" if answered > 0 or not failures else ""
+            hint = (
+                "To accept fewer, lower `quorum=` of the builder or of `group.within`"
+                if answered > 0 or not failures
+                else ""
+            )
         problem = f"{channel}: {answered} of the {needed} required replies arrived. {reasons}"
         super().__init__(_sentence(problem, hint))
         self.needed, self.answered = needed, answered

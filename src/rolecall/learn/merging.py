@@ -119,7 +119,9 @@ def weighted_mean(updates: Iterable[Update]) -> Tensors:
     It sums in the given order, so the result is reproducible. Raises `CallerError` if there are no updates, and
     `WrongType` if they belong to different models.
     """
-    items = list(updates)
+    if not (items := list(updates)):
+        cure = "If a rule has rejected all updates, filter them in the aggregator's `merged`, which can return `params`"
+        raise CallerError(f"weighted_mean: there is nothing to average. {cure}.")
     return Tensors.mean((item.params for item in items), [item.samples for item in items])
 
 
@@ -291,8 +293,9 @@ class Bulyan:
 def apply_rule(rule: Rule, updates: Sequence[Update]) -> Tensors:
     """Return the result of a rule; raise `CallerError` if a user's rule turns finite updates into NaN or infinity."""
     models = [update.params for update in updates]
-    result = _require_finite(rule, call_part(rule, _OWN_GENERATOR, rule, updates), models)
+    result = call_part(rule, _OWN_GENERATOR, rule, updates)
     if not is_packaged(rule):
+        _require_finite(rule, result, models)
         warn_of_changed_constants(getattr(rule, "__name__", type(rule).__name__), result, models)
     return keep_parts(result, models[0] if models else None)
 
@@ -325,9 +328,10 @@ def _require_finite(part: object, result: Tensors, inputs: Sequence[Tensors]) ->
     if not isinstance(cast(object, result), Tensors):
         cure = "Return the model as rc.Tensors, as weighted_mean(updates) and params.like(vector) do"
         raise CallerError(f"{name} returned a value of type {type(result).__name__}. {cure}.")
-    if is_packaged(part) or result.isfinite() or not all(each.isfinite() for each in inputs):
+    if result.isfinite() or not all(each.isfinite() for each in inputs):
         return result
     hint = "If it divides by a norm or a distance, note that these can be zero"
+    hint = "Lower its learning rate, or train in float32" if is_packaged(part) else hint
     raise CallerError(f"{name} returned NaN or infinite values. {hint}.")
 
 

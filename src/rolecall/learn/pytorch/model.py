@@ -644,7 +644,9 @@ class TorchModel:
             if call:
                 warn_of_short_training(call, 0)
                 steering.add(module.parameters())
+                writes = [*map(count_writes, parameters)]  # `adjust_gradients` may move weights and restore them
                 steering.finish()
+                training.warn_of_lost_writes(module, parameters, writes)
             values = training.read_gradients(module, self._entries.shared)
             call.memory = pack_state(context.state, values)
             return Gradient(values, samples, loss, training.buffers(module, self._entries.shared))

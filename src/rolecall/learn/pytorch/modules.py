@@ -44,7 +44,8 @@ def made(module: nn.Module | Callable[[], nn.Module], seed: int) -> nn.Module:
     with PrivateRandom.of_purpose(seed, _INITIAL).drawing(once=True):
         made: object = module()
     if not isinstance(made, nn.Module):
-        raise ConfigError("TorchModel", f"{module!r} made a {type(made).__name__}, expected a torch.nn.Module")
+        problem = f"{module!r} made a {type(made).__name__}, expected a torch.nn.Module"
+        raise ConfigError("TorchModel", problem, hint="Return the module. Give a model of rolecall without TorchModel")
     return copied(_sized(_unwrapped(made)))  # a function may give the same module again
 
 
@@ -196,9 +197,9 @@ def _deepcopy(value: Any, memo: dict[int, Any]) -> Any:
     elif kind is nn.Parameter:
         return value.__deepcopy__(memo)
     elif isinstance(value, nn.Module) and any(find_uncompiled(layer) is not None for layer in value.modules()):
-        made = copy.deepcopy(value, memo)
-        memo.setdefault(_WITH_COMPILED_PARTS, []).append(made)  # it may refer to a module that is not complete yet
-        return made
+        whole = copy.deepcopy(value, memo)
+        memo.setdefault(_WITH_COMPILED_PARTS, []).append(whole)  # it may refer to a module that is not complete yet
+        return whole
     else:
         return copy.deepcopy(value, memo)
     memo.setdefault(id(memo), []).append(value)  # so that no other object gets its id

@@ -80,13 +80,15 @@ class _Combiner(rc.Role):
             self.transform_state.announced = round, model
 
     @rc.service
-    async def _check_used_parts(self) -> None:
+    async def _check_used_parts(self, applies_rule: bool = True) -> None:
         """Raise `ConfigError` if the result of the round has not passed the transforms; warn of other parts."""
         if isinstance(self, Transforming):
             self.transform_state.announced = None
         if not self._round:
             return  # the role has moved during the round, and what it had used stayed behind
         require_transformed(self, "on_result", reset=True)
+        if not applies_rule:  # the top of a tree has the builder's own rule, and the user's applies further down
+            self._read_elements |= {"rule"}
         self._warn_of_unread_parts()
 
     def _warn_of_unread_parts(self) -> None:

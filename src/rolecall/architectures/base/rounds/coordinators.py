@@ -257,7 +257,8 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         if self._empty_rounds == empty_rounds and self._selected != []:  # a Poisson sample may be empty
             self._require_server_transforms()
             if is_watched and merged is not params:  # an aggregator may wait for more updates
-                await self._tell_aggregator(lambda: self._aggregator._check_used_parts())
+                applies_rule = "on_server" in self.transform_stages
+                await self._tell_aggregator(lambda: self._aggregator._check_used_parts(applies_rule))
                 self._has_watched_aggregator = True
         return merged
 

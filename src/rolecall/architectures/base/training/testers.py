@@ -110,6 +110,9 @@ class Tester(PeriodicTests):
         score = await self.compute(self.model.evaluate, params, self.test_data)
         if math.isnan(score.loss):
             self._name_negative_variance(params)
+        if not any(map(math.isfinite, numbers(score).values())):
+            text = "the test of round %d has no finite score, so it cannot be the best. %s."
+            warn_once(self, "no score", text, round, "Look for NaN in the test data, or lower lr=")
         own = {f"{name}_" if name in _RUN_METRICS else name: value for name, value in score.metrics.items()}
         values = {**own, "round": round, **numbers(msgspec.structs.replace(score, metrics=own))}
         test_sets: Mapping[str, Dataset] = getattr(self.test_data, "test_sets", {})

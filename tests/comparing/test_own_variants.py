@@ -1,0 +1,110 @@
+"""A user's variants of FedAvg in a comparison: runs are independent, and differences in their settings are named."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import rolecall as rc
+from rolecall.architectures import fedavg
+from rolecall.learn import Objective, Transform
+
+X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
+DATA = TensorDataset(X, X[:, :3].argmax(1))
+
+
+def make_net():
+    return nn.Linear(4, 3)
+
+
+def compare(contenders, data=(DATA, DATA), **options):
+    return rc.compare(contenders, make_net, list(data), test=DATA, **{"rounds": 3, "seeds": 1, **options})
+
+
+class Momentum(Transform):
+    def __init__(self):
+        self.velocity = None
+
+    def on_result(self, change, context):
+        self.velocity = change if self.velocity is None else self.velocity * 0.9 + change
+        return self.velocity
+
+
+class Growing(Objective):
+    def __init__(self):
+        self.calls = []
+
+    def penalty(self, net, inputs, outputs, context):
+        self.calls.append(1)
+        return len(self.calls) * outputs.square().mean() / 10
+
+
+class GrowingByField(Growing):
+    weight: float = 1.0
+    calls: list = None
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: {"transforms": [Momentum()]},
+        lambda: {"objective": Growing()},
+        lambda: {"objective": GrowingByField(calls=[])},
+    ],
+)
+def test_a_seed_does_not_start_from_the_attributes_that_another_has_left(make):
+    def find_loss(seeds):
+        options = make()
+        found = compare({"own": lambda model, data, **more: fedavg.app(model, data, **options, **more)}, seeds=seeds)
+        return found.runs[-1].points[-1].loss
+
+    assert find_loss([0, 1]) == find_loss([1])
+
+
+class Shrinking(Objective):
+    beta: float = 1.0
+
+    def penalty(self, net, inputs, outputs, context):
+        return self.beta * outputs.square().mean()
+
+
+class Other(Objective):
+    tau: float = 1.0
+
+    def penalty(self, net, inputs, outputs, context):
+        return None
+
+
+def test_a_sweep_of_a_field_skips_objectives_without_it(caplog):
+    contenders = {"a": partial(fedavg.app, objective=Shrinking()), "b": partial(fedavg.app, objective=Other())}
+    runs = compare(contenders, vary={"objective.beta": [0, 1]}).runs
+    first, second, other = (run.points[-1].loss for run in runs)
+    assert first == other != second
+    assert "objective.beta applies to a, and not to b" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("own", "options", "warns"),
+    [
+        (fedavg.app, {}, True),
+        (lambda model, data, **options: fedavg.app(model, data, **options), {}, True),
+        (partial(fedavg.app, fraction=0.5), {}, False),
+        (fedavg.app, {"fraction": 1.0}, False),
+        ("fedsgd", {}, False),
+    ],
+)
+def test_settings_that_only_a_demo_gets_are_named(own, options, warns, caplog):
+    compare({"demo": "fedavg", "own": own}, lr=0.1, batch_size=4, epochs=1, **options)
+    assert ("demo runs with fraction=0.5, which own does not get" in caplog.text) == warns
+    assert ("does not get" in caplog.text) == warns
+
+
+def test_excluded_updates_are_counted(caplog):
+    compare({"own": fedavg.app})
+    assert "excluded" not in caplog.text
+    compare({"own": fedavg.app}, [DATA, DATA, TensorDataset(X * torch.nan, DATA.tensors[1])])
+    assert "client3/trainer excluded from 3 rounds" in caplog.text
