@@ -1,4 +1,4 @@
-"""A user's variants of FedAvg in a comparison: runs are independent, and differences in their settings are named."""
+"""A user's variants of FedAvg in a comparison: what would make it unfair gets a warning."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import fedavg, gossip
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import Objective, Transform
 
 X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
@@ -48,21 +49,37 @@ class GrowingByField(Growing):
     calls: list = None
 
 
+class InState(Transform):
+    def on_result(self, change, context):
+        context.state["velocity"] = context.state.get("velocity", change * 0) * 0.9 + change
+        return context.state["velocity"]
+
+
+class Distilling(Objective):
+    def __init__(self):
+        self.teacher = make_net().requires_grad_(False)
+
+    def penalty(self, net, inputs, outputs, context):
+        return (outputs - self.teacher(inputs)).square().mean()
+
+
 @pytest.mark.parametrize(
-    "make",
+    ("make", "leaks"),
     [
-        lambda: {"transforms": [Momentum()]},
-        lambda: {"objective": Growing()},
-        lambda: {"objective": GrowingByField(calls=[])},
+        (lambda: {"transforms": [Momentum()]}, True),
+        (lambda: {"objective": Growing()}, True),
+        (lambda: {"objective": GrowingByField(calls=[])}, True),
+        (lambda: {"transforms": [InState()]}, False),
+        (lambda: {"objective": Distilling()}, False),
     ],
 )
-def test_a_seed_does_not_start_from_the_attributes_that_another_has_left(make):
+def test_a_seed_that_starts_from_the_attributes_that_another_has_left_gets_a_warning(make, leaks, caplog):
     def find_loss(seeds):
-        options = make()
-        found = compare({"own": lambda model, data, **more: fedavg.app(model, data, **options, **more)}, seeds=seeds)
-        return found.runs[-1].points[-1].loss
+        torch.manual_seed(0)
+        return compare({"own": partial(fedavg.app, **make())}, seeds=seeds).runs[-1].points[-1].loss
 
-    assert find_loss([0, 1]) == find_loss([1])
+    forget_warnings()
+    assert (find_loss([0, 1]) != find_loss([1])) == leaks == ("later runs start from them" in caplog.text)
 
 
 class Shrinking(Objective):
@@ -93,18 +110,20 @@ def test_a_sweep_of_a_field_skips_objectives_without_it(caplog):
         (fedavg.app, {}, True),
         (lambda model, data, **options: fedavg.app(model, data, **options), {}, True),
         (partial(fedavg.app, fraction=0.5), {}, False),
+        (lambda model, data, **options: fedavg.app(model, data, fraction=0.5, **options), {}, False),
+        (lambda model, data, **options: gossip.app(model, data, **options), {}, False),
         (fedavg.app, {"fraction": 1.0}, False),
         ("fedsgd", {}, False),
     ],
 )
 def test_settings_that_only_a_demo_gets_are_named(own, options, warns, caplog):
     compare({"demo": "fedavg", "own": own}, lr=0.1, batch_size=4, epochs=1, **options)
-    assert ("demo runs with fraction=0.5, which own does not get" in caplog.text) == warns
-    assert ("does not get" in caplog.text) == warns
+    assert ("demo runs with fraction=0.5, but own with fraction=1.0" in caplog.text) == warns
+    assert ("runs with" in caplog.text) == warns
 
 
 def test_excluded_updates_are_counted(caplog):
     compare({"own": fedavg.app})
     assert "excluded" not in caplog.text
     compare({"own": fedavg.app}, [DATA, DATA, TensorDataset(X * torch.nan, DATA.tensors[1])])
-    assert "client3/trainer excluded from 3 rounds" in caplog.text
+    assert "own, seed 0: client3/trainer excluded from 3 rounds" in caplog.text

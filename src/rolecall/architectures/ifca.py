@@ -106,8 +106,11 @@ class ClusterCoordinator(PersonalCoordinator):
         groups = [{who: sent[who] for who in sent if state.of[who] == index} for index in range(self.clusters)]
         least = min(self.least_updates, max(map(len, groups)))  # with too few selected, the rule raises its error
         if least < self.least_updates <= len(self._selected):
-            where, hint = f"round {round}: the rule's largest cluster", "Select more, or set quorum=0 to skip the round"
-            raise rc.errors.QuorumMissed(where, self.least_updates, least, {}, hint=hint)
+            problem = f"no cluster has the {self.least_updates} updates that rule= needs in round {round}"
+            hint = f"Select at least {self.clusters * (self.least_updates - 1) + 1} clients, and more if some fail"
+            if len(sent) >= len(self._selected):  # skipping could repeat for ever
+                raise rc.errors.ConfigError("ifca", problem, hint=hint)
+            raise rc.errors.QuorumMissed(f"after failures, {problem}", self.least_updates, least, {}, hint=hint)
         for index, updates in enumerate(groups):
             if len(updates) >= least:
                 await self.aggregator._announce_round(round, f"cluster{index}")  # pyright: ignore[reportPrivateUsage]

@@ -20,6 +20,7 @@ from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.architectures.base.families.elements import has_personal_layers, made_model, model_element
 from rolecall.comparing.contenders import find_contender
+from rolecall.comparing.fingerprints import warn_of_changed_parts
 from rolecall.comparing.measuring import (
     build_element,
     calibrates_noise,
@@ -191,6 +192,7 @@ def compare(
                         on_clients=on_clients,
                         on_models=models.update if keep_models or recording else None,
                         recording=recording,
+                        label=f"{name}, seed {seed}",
                     )
                     if recording is not None:
                         recording.finish(measured.points, models, measured.wall_s)
@@ -267,9 +269,9 @@ def measure_application(
         model = made_model(element.value) if make is None else make(**element.options)
     if on_clients:
         app, held_out = hold_out_everywhere(remove_testers(app))
-        return measure(
-            app, model=model, test=held_out, read_data=make_cluster_reader(app), on_point=on_point, **measuring
-        )
+        with warn_of_changed_parts(app):
+            reader = make_cluster_reader(app)
+            return measure(app, model=model, test=held_out, read_data=reader, on_point=on_point, **measuring)
     given = work.options.get("test")
     test = build_element(hostings, "test_data", seed)
     if test is None and given is None:
@@ -278,7 +280,8 @@ def measure_application(
             raise ConfigError("compare", "there is no test data to compare the models on", hint="Give test=")
     test = test_set(given) if test is None else test  # type: ignore[arg-type]
     held_out = find_held_out(app, is_on_demand=callable(work.data))
-    return measure(remove_testers(app), model=model, test=test, held_out=held_out, on_point=on_point, **measuring)
+    with warn_of_changed_parts(app):
+        return measure(remove_testers(app), model=model, test=test, held_out=held_out, on_point=on_point, **measuring)
 
 
 def choose_budget(given: Mapping[BudgetUnit, float | None], data: Any) -> tuple[BudgetUnit, float]:

@@ -60,10 +60,6 @@ class Contender:
         is_given = architecture is not None and bool(given & architecture.keywords.keys())
         return {key: value for key, value in self.defaults.items() if not (is_given and key in lengths)}
 
-    def may_differ(self, key: str, value: Any) -> bool:
-        """Return whether its own value of an option may be another; a user's function does not declare it."""
-        return _architecture_of(self.builder) is None or _builder_options(self.builder).get(key, value) != value
-
 
 def find_contender(name: str, given: Any, where: str = "compare", what: str = "architecture") -> Contender:
     """Return the contender for a builder, its module, a name in the catalogue, `module:function` or a Python file.
@@ -163,7 +159,7 @@ class BuiltApp:
 def suggest_options(key: str, known: Sequence[str]) -> str:
     """Return the hint for an option that is not among the known ones."""
     if key.startswith("objective."):
-        return "Every run needs an objective with this field. To vary objectives, give each its own values"
+        return "No objective of this run has such a field. To vary objectives, give each its own values"
     return f"{nearest(key, known).strip()} Available: {', '.join(known)}".strip()
 
 

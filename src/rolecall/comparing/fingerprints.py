@@ -5,9 +5,14 @@ from __future__ import annotations
 import copyreg
 import hashlib
 import inspect
-from contextlib import suppress
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 from typing import Any
 
+from rolecall.app.population import sample_roles
+from rolecall.app.spec import App
+from rolecall.core.notices import warn_once
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.codec import encode
 from rolecall.wire.serialization.objects import NotPortable, ObjectPacker, name_in_torch
@@ -54,3 +59,29 @@ class Fingerprint(ObjectPacker):
     def name_of(self, value: Any) -> str:
         self.modules.update(str(getattr(each, "__module__", "")) for each in getattr(value, "__mro__", [value]))
         return name_in_torch(value) or f"{getattr(value, '__module__', '')}:{value.__qualname__}"
+
+
+@contextmanager
+def warn_of_changed_parts(app: App) -> Generator[None]:
+    """Warn of each transform or objective whose attributes the block changes, since the next run starts from them.
+
+    Copies for each run would be silently wrong where a hook or another part refers to the original.
+    """
+    parts: dict[int, object] = {}
+    for spec in (spec for specs in sample_roles(app).values() for spec in specs.values()):
+        for element in filter(None, map(spec.elements.get, ("update_transforms", "local_objective"))):
+            held = element.options.get("objectives", element.value)
+            parts |= {id(each): each for each in (held if isinstance(held, list) else ()) if not is_packaged(each)}
+    before = {key: _hash_contents(part) for key, part in parts.items()}
+    yield
+    for key, part in parts.items():
+        if _hash_contents(part) != before[key]:
+            problem = f"a run has changed the attributes of {type(part).__name__}, and later runs start from them"
+            warn_once(f"compare: {problem}. Keep values that affect training in context.state.")
+
+
+def _hash_contents(part: object) -> str | None:
+    with suppress(Exception):  # it is only for a warning
+        fingerprint = Fingerprint()
+        return f"{fingerprint.reference(part)} {fingerprint.digest()}"
+    return None

@@ -74,6 +74,7 @@ def measure(
     recording: ComparedRecording | None = None,
     held_out: Mapping[RoleId, Dataset] | None = None,
     read_data: Callable[[RoleId], Dataset] | None = None,
+    label: str | None = None,
 ) -> Measured:
     """Run an expanded application until it has spent `budget`.
 
@@ -90,6 +91,7 @@ def measure(
         held_out: the clients' data for `client_NAME` and `pooled_NAME`, if `test` is a dataset.
         read_data: returns a client's training data, by which it chooses among a server's several models. Without it,
             a client is tested with the one that it has trained last.
+        label: the run's name in warnings; by default that of the application.
 
     Raises:
         ApplicationFailed: a role failed; its error is the cause.
@@ -105,11 +107,11 @@ def measure(
         on_models({str(role): whole_model(one, [model]) or personal(one.params, one.memory) for role, one in held})
     if tests.points and not tests.points[-1].samples:
         text = "%s: no model was trained within the budget of %g %s, so the result is that of the initial model."
-        logger.warning(text, app.name, budget, UNIT_NAMES[unit])
+        logger.warning(text, label or app.name, budget, UNIT_NAMES[unit])
     if absent := absences(meter.exclusions):
         role = max(absent, key=lambda who: absent[who].rounds)
         among = f"{len(absent):,} roles were excluded. The most often: " if len(absent) > 1 else ""
-        logger.warning("%s: %s%s", app.name, among, absent[role].told(role, None))
+        logger.warning("%s: %s%s", label or app.name, among, absent[role].told(role, None))
     return Measured(points=tests.points, models=len(meter.models), wall_s=time.perf_counter() - began)
 
 

@@ -20,7 +20,7 @@ from rolecall.app.spec import App, ElementSpec, RoleSpec, with_fields
 from rolecall.app.values import list_parameters
 from rolecall.architectures.base import ClientTester, Tester
 from rolecall.architectures.base.building.architecture import COMMON_WORDS, RefusedKeyword
-from rolecall.architectures.base.building.copies import copy_part, with_own_copies
+from rolecall.architectures.base.building.copies import with_own_copies
 from rolecall.architectures.base.families.common import CommonSettings
 from rolecall.architectures.base.families.elements import validated_shard
 from rolecall.architectures.base.families.model_checks import has_own_lr
@@ -162,15 +162,21 @@ def plan_variants(
 
 
 def _warn_of_demo_settings(variants: Sequence[Variant], work: SharedWork) -> None:
-    """Warn of settings that a contender gets by its name, and that a user's builder beside it does not get."""
+    """Warn of settings that a contender gets by its name, and for which a user's builder beside it has others."""
     first = {each.contender.name: each for each in reversed(variants)}.values()
-    for demo, own in itertools.product(first, (each for each in first if not each.contender.defaults)):
-        offered, chosen = (_offered(each.contender, work, each.options) for each in (demo, own))
-        keys = (SHARED_MEANING & demo.contender.defaults.keys() & offered.keys()) - chosen.keys() - demo.options.keys()
-        if shown := [f"{key}={offered[key]}" for key in sorted(keys) if own.contender.may_differ(key, offered[key])]:
-            text = "compare: %s runs with %s, which %s does not get. For equal settings, set them for all."
-            logger.warning(text, demo.contender.name, ", ".join(shown), own.contender.name)
-            return
+    demos = [each for each in reversed(first) if each.contender.defaults]
+    for own in [each for each in reversed(first) if demos and not each.contender.defaults]:
+        built = _try_options(own.contender, work, own.options, {}).app
+        values = {key: value for key, value in built.parameters.items() if value is not None}
+        keys = sorted((SHARED_MEANING & values.keys()) - _offered(own.contender, work, own.options).keys())
+        for demo in demos:
+            offered = _offered(demo.contender, work, demo.options)
+            unasked = (key for key in keys if key in demo.contender.defaults and key not in demo.options)
+            if different := [key for key in unasked if offered.get(key, values[key]) != values[key]]:
+                theirs, ours = (", ".join(f"{key}={of[key]}" for key in different) for of in (offered, values))
+                text = "compare: %s runs with %s, but %s with %s. For equal settings, set them for all."
+                logger.warning(text, demo.contender.name, theirs, own.contender.name, ours)
+                break
 
 
 def _is_enabled(key: str, values: Sequence[Any]) -> bool:
@@ -289,7 +295,7 @@ def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
         built = call_builder(variant.contender, work.model, parts, offered)
     applied_here = ("clients", "partition", "devices", "network", "server_network")
     app = expand(built.apply_rest({k: v for k, v in variant.options.items() if k not in applied_here}), seed=seed)
-    app = replace_elements(app, partial(_isolate_state, {}))
+    app = replace_elements(app, _isolate_state)
     nodes = app.nodes.values()
     devices = None if any(node.device for node in nodes) else _value(offered, "devices", None)
     network = None if any(node.network for node in nodes) else _value(offered, "network", None)
@@ -298,23 +304,8 @@ def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
     return with_hardware(app, devices, network, server_network=server_network)
 
 
-def _isolate_state(copies: dict[int, tuple[Any, Any]], name: str, element: ElementSpec) -> ElementSpec:
-    """Give each run its own copies of the user's parts, or it would start from the state that the last run has left.
-
-    The roles of a run share one copy of a transform or an objective, which may hold a whole teacher model.
-    """
-
-    def copy_all(parts: Any) -> list[Any]:
-        for part in parts:
-            if id(part) not in copies:
-                copies[id(part)] = part, (part if is_packaged(part) else copy_part(part))
-        return [copies[id(part)][1] for part in parts]
-
-    if name in ("update_transforms", "local_objective"):
-        if isinstance(element.value, list):
-            return structs.replace(element, value=copy_all(element.value))
-        if isinstance(objectives := element.options.get("objectives"), list):
-            return structs.replace(element, options={**element.options, "objectives": copy_all(objectives)})
+def _isolate_state(name: str, element: ElementSpec) -> ElementSpec:
+    """Give each run its own rule and server optimizer, or it would start from the state that the last run has left."""
     return with_own_copies(element) if name.rpartition("_")[2] in ("rule", "optimizer") else element
 
 

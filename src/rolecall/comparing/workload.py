@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -67,7 +68,7 @@ def read_overrides(overrides: Sequence[str], flag: str = "--set") -> dict[str, O
         is_list = key.rpartition(".")[2] in LIST_READERS
         earlier = found.get(key, value)
         is_removal = value == "[]" or any(map(means_none, (earlier, value)))
-        if is_list and not is_removal and earlier.strip("[]") not in value:
+        if is_list and not is_removal and not re.search(rf"[\[ ,]{re.escape(earlier.strip('[]'))}[\] ,]", f" {value} "):
             warn_once(f"{flag} {text} replaces {key}={earlier}. {NOT_MERGED}.")
         found[key] = OptionText(value)
     return found

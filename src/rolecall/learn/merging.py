@@ -331,7 +331,7 @@ def _require_finite(part: object, result: Tensors, inputs: Sequence[Tensors]) ->
     if result.isfinite() or not all(each.isfinite() for each in inputs):
         return result
     hint = "If it divides by a norm or a distance, note that these can be zero"
-    hint = "Lower its learning rate, or train in float32" if is_packaged(part) else hint
+    hint = "Lower its learning rate" if is_packaged(part) else hint
     raise CallerError(f"{name} returned NaN or infinite values. {hint}.")
 
 

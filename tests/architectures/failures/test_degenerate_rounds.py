@@ -21,17 +21,26 @@ def run(builder, data, model=None, **options):
     return rc.run_sync(builder.app(model or nn.Linear(4, 3), data, **{"rounds": 1, **options}), engine="sim", seed=1)
 
 
-def test_ifca_misses_its_quorum_if_no_cluster_has_enough_updates():
-    data = [BROKEN, *[DATA] * 4]
-    with pytest.raises(rc.errors.ApplicationFailed, match=r"largest cluster: 2 of the 3 .* quorum=0"):
-        run(ifca, data, rule=Median())
-    history = run(ifca, data, rule=Median(), quorum=0, rounds=3)
-    assert history.curve("skipped")[0][0] == 1 and history.last("client_loss") > 0
+class FailingOnce(Objective):
+    def on_start(self, net, context):
+        if (context.client, context.round) == ("client1", 1):
+            raise ValueError("once")
 
 
-def test_ifca_with_too_few_clients_for_the_rule_fails_whatever_the_quorum():
-    with pytest.raises((rc.errors.ApplicationFailed, rc.errors.ConfigError), match="Median"):
-        run(ifca, [DATA] * 2, rule=Median(), quorum=0)
+def test_ifca_misses_its_quorum_if_failures_leave_no_cluster_enough_updates():
+    options = {"rule": Median(), "objective": FailingOnce()}
+    with pytest.raises(rc.errors.ApplicationFailed, match="QuorumMissed: after failures, no cluster has the 3"):
+        run(ifca, [DATA] * 5, **options)
+    history = run(ifca, [DATA] * 5, quorum=0, rounds=3, **options)
+    assert [round for round, _ in history.curve("skipped")] == [1]
+    (_, first), *_, (_, last) = history.curve("client_loss")
+    assert last < first
+
+
+@pytest.mark.parametrize(("clients", "text"), [(2, "Median"), (4, "Select at least 5 clients")])
+def test_ifca_with_too_few_clients_for_the_rule_fails_whatever_the_quorum(clients, text):
+    with pytest.raises((rc.errors.ApplicationFailed, rc.errors.ConfigError), match=text):
+        run(ifca, [DATA] * clients, rule=Median(), quorum=0)
 
 
 @pytest.mark.filterwarnings("ignore:overflow")
@@ -76,4 +85,4 @@ def test_weights_that_on_end_changes_are_sent_or_get_a_warning(builder, caplog):
                 net.weight.mul_(0.5)
 
     is_lost = run(builder, [DATA] * 2, objective=Halving()).final == run(builder, [DATA] * 2).final
-    assert is_lost == (builder is not fedavg) == ("that change is lost" in caplog.text)
+    assert is_lost == (builder is not fedavg) == ("on_end writes to 'weight'" in caplog.text)

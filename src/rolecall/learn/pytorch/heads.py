@@ -67,7 +67,8 @@ class HeadWatch:
                 found.add(self._producers[node])
             elif type(node).__name__ == "CheckpointFunctionBackward":
                 problem = "its outputs come from a reentrant checkpoint, which hides the layers that produce them"
-                raise ConfigError(type(self._module).__name__, problem, hint="Give checkpoint() use_reentrant=False")
+                hint = f"Give checkpoint() use_reentrant=False. If no layer is inside it: {hint[:1].lower()}{hint[1:]}"
+                raise ConfigError(type(self._module).__name__, problem, hint=hint)
             elif hasattr(node, "variable") and node.variable in matrices:  # used without a layer, as in `F.linear`
                 found.add(matrices[node.variable])
             else:

@@ -646,7 +646,7 @@ class TorchModel:
                 steering.add(module.parameters())
                 writes = [*map(count_writes, parameters)]  # `adjust_gradients` may move weights and restore them
                 steering.finish()
-                training.warn_of_lost_writes(module, parameters, writes)
+                training.warn_of_lost_writes(module, parameters, writes, in_on_end=True)
             values = training.read_gradients(module, self._entries.shared)
             call.memory = pack_state(context.state, values)
             return Gradient(values, samples, loss, training.buffers(module, self._entries.shared))

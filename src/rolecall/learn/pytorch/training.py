@@ -197,14 +197,18 @@ def compute_gradients(
     return value
 
 
-def warn_of_lost_writes(module: nn.Module, parameters: Sequence[nn.Parameter], writes: Sequence[int]) -> None:
+def warn_of_lost_writes(
+    module: nn.Module, parameters: Sequence[nn.Parameter], writes: Sequence[int], *, in_on_end: bool = False
+) -> None:
     """Warn if a trained parameter has been written to since `writes` were counted: a gradient does not carry that."""
     for parameter, before in zip(parameters, writes, strict=True):
         if count_writes(parameter) != before and parameter.requires_grad:
             name = next((name for name, each in module.named_parameters() if each is parameter), "a parameter")
+            cause = f"training changes {name!r} in place, as nn.Embedding(max_norm=) does"
+            cause = f"an objective's on_end writes to {name!r}" if in_on_end else cause
             warn_once(
-                f"{type(module).__name__}: training changes {name!r} in place, as nn.Embedding(max_norm=) does. Only "
-                "gradients are sent, so that change is lost. Use an architecture that sends models, such as fedavg."
+                f"{type(module).__name__}: {cause}. Only gradients are sent, so that change is lost. "
+                "Use an architecture that sends models, such as fedavg."
             )
             return
 
