@@ -70,8 +70,9 @@ class DockerEngine:
     def kill(self) -> None:
         """Kill it; its containers live on."""
         for process in (self.process, *psutil.Process(self.process.pid).children()):  # such as its containerd
-            process.kill()
-            process.wait()
+            with suppress(psutil.NoSuchProcess):  # a child may end with its parent
+                process.kill()
+                process.wait()
 
     def stop(self) -> None:
         """End it, and all containers with it."""

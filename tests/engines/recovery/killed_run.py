@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 
 import numpy as np
 import psutil
@@ -26,7 +27,8 @@ def lr(round: int) -> float:
     if round == 7 and "KILLED" in os.environ:
         run = psutil.Process(int(os.environ["KILLED"]))
         for process in [run, *run.children(recursive=True)]:
-            process.kill()
+            with suppress(psutil.NoSuchProcess):  # a child may end with its parent
+                process.kill()
     return 0.1
 
 
