@@ -61,6 +61,12 @@ class Fingerprint(ObjectPacker):
         return name_in_torch(value) or f"{getattr(value, '__module__', '')}:{value.__qualname__}"
 
 
+def hash_contents(value: object) -> str:
+    """Return a text that is equal for objects with equal contents."""
+    fingerprint = Fingerprint()
+    return f"{fingerprint.reference(value)} {fingerprint.digest()}"
+
+
 @contextmanager
 def warn_of_changed_parts(app: App) -> Generator[None]:
     """Warn of each transform or objective whose attributes the block changes, since the next run starts from them.
@@ -72,16 +78,15 @@ def warn_of_changed_parts(app: App) -> Generator[None]:
         for element in filter(None, map(spec.elements.get, ("update_transforms", "local_objective"))):
             held = element.options.get("objectives", element.value)
             parts |= {id(each): each for each in (held if isinstance(held, list) else ()) if not is_packaged(each)}
-    before = {key: _hash_contents(part) for key, part in parts.items()}
+    before = {key: _try_hash(part) for key, part in parts.items()}
     yield
     for key, part in parts.items():
-        if _hash_contents(part) != before[key]:
+        if _try_hash(part) != before[key]:
             problem = f"a run has changed the attributes of {type(part).__name__}, and later runs start from them"
             warn_once(f"compare: {problem}. Keep values that affect training in context.state.")
 
 
-def _hash_contents(part: object) -> str | None:
+def _try_hash(part: object) -> str | None:
     with suppress(Exception):  # it is only for a warning
-        fingerprint = Fingerprint()
-        return f"{fingerprint.reference(part)} {fingerprint.digest()}"
+        return hash_contents(part)
     return None

@@ -163,9 +163,10 @@ def plan_variants(
 
 def _warn_of_demo_settings(variants: Sequence[Variant], work: SharedWork) -> None:
     """Warn of settings that a contender gets by its name, and for which a user's builder beside it has others."""
-    first = {each.contender.name: each for each in reversed(variants)}.values()
-    demos = [each for each in reversed(first) if each.contender.defaults]
-    for own in [each for each in reversed(first) if demos and not each.contender.defaults]:
+    first = [next(sweep) for _, sweep in itertools.groupby(variants, lambda each: each.contender.name)]
+    if not (demos := [each for each in first if each.contender.defaults]):
+        return
+    for own in (each for each in first if not each.contender.defaults):
         built = _try_options(own.contender, work, own.options, {}).app
         values = {key: value for key, value in built.parameters.items() if value is not None}
         keys = sorted((SHARED_MEANING & values.keys()) - _offered(own.contender, work, own.options).keys())

@@ -9,7 +9,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from rolecall.comparing.contenders import read_option
-from rolecall.comparing.fingerprints import Fingerprint
+from rolecall.comparing.fingerprints import hash_contents
 from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
 from rolecall.learn.part_names import read_objectives, read_transforms
@@ -124,5 +124,4 @@ def _identify(key: str, part: object) -> str:
     if isinstance(part, str):
         with suppress(ConfigError):  # a user's builder may have names of its own
             (part,) = LIST_READERS[key](part)
-    fingerprint = Fingerprint()  # `repr` hides the attributes of a class with its own `__init__`
-    return f"{fingerprint.reference(part)} {fingerprint.digest()}"
+    return hash_contents(part)  # `repr` hides the attributes of a class with its own `__init__`
