@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import random
+import threading
 from collections import defaultdict
 from functools import cache
 
@@ -478,6 +479,22 @@ def test_workers_at_a_barrier_take_no_memory_on_the_server():
         return rc.run_sync(rc.replace(app, "server/coordinator", Counts), engine="sim").last("models")
 
     assert count(15) <= count(5) + 2
+
+
+def test_records_that_wait_for_a_slow_observer_keep_no_models():
+    counted = threading.Event()
+
+    class Counts(ssp.StaleSynchronousServer):
+        async def after_job(self):
+            if len(self.clocks.busy) == 1:
+                self.log(models=sum(type(each) is rc.Tensors and each.size == serial.SIZE for each in gc.get_objects()))
+                counted.set()
+
+    gc.collect()
+    app = build("ps", data=[DATA[2]] * 15, rounds=1, batch_s=[1] + [0.1] * 14)
+    app = rc.replace(app, "server/coordinator", Counts)
+    history = rc.run_sync(app, engine="sim", observers=[lambda record: counted.wait(60)])
+    assert history.last("models") <= 3
 
 
 @pytest.mark.skipif(not SOAK, reason="starts processes")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Container, Coroutine, Iterable, Mapping
+from contextvars import copy_context
 from typing import Any, TypeVar, cast
 
 import anyio
@@ -479,7 +480,7 @@ class _Aside:
 
     def __init__(self, run: RunState, on_control: OnControl | None) -> None:
         self._run, self._on_control = run, on_control
-        self._outer = asyncio.get_running_loop()
+        self._outer, self._context = asyncio.get_running_loop(), copy_context()
         self._inner: VirtualLoop | None = None
         self._inner_stop: anyio.Event | None = None
         self._main: asyncio.Task[Any] | None = None
@@ -549,6 +550,7 @@ class _Aside:
 
     def _observer(self, observer: Observer) -> Observer:
         def told(record: Record) -> None:
-            self._outer.call_soon_threadsafe(observer, record)
+            # The role's context would keep its call, and the model in it, for as long as the record waits.
+            self._outer.call_soon_threadsafe(observer, record, context=self._context)
 
         return told
