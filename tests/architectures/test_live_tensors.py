@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import weakref
 
@@ -11,9 +12,9 @@ from msgspec import structs
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedsgd, hfl
+from rolecall.architectures import adpsgd, dpsgd, fedavg, fedsgd, gossip, hfl, prsgd
 from rolecall.architectures.base import GradientAggregator, GradientTrainer, host
-from rolecall.learn import ArrayDataset
+from rolecall.learn import ArrayDataset, Objective
 
 X = np.random.default_rng(0).standard_normal((200, 4), dtype=np.float32)
 DATA = ArrayDataset(X, (X[:, 0] > 0).astype(np.int64))
@@ -134,3 +135,31 @@ def test_an_overridden_hook_gets_all_gradients_with_the_same_result_and_virtual_
     assert streamed.digest == collected.digest == rc.run_sync(app, seed=1).digest
     assert streamed.curve("train_loss") == collected.curve("train_loss")
     assert streamed.metrics[-1].time_s == collected.metrics[-1].time_s > 0
+
+
+class FirstFails(Objective):
+    def on_start(self, net, context):
+        if context.client.endswith("1"):
+            raise ValueError("in each round")
+
+
+@pytest.mark.parametrize("engine", ["sim", "local", "asyncio"])
+@pytest.mark.parametrize(
+    ("builder", "options"),
+    [
+        (fedavg, {"deadline_s": 600}),
+        (fedavg, {"objective": FirstFails()}),
+        (gossip, {}),
+        (adpsgd, {}),
+        (prsgd, {}),
+    ],
+)
+def test_a_longer_run_holds_no_more_models(live, builder, options, engine):
+    def count(rounds):
+        gc.collect()
+        live.clear()
+        app = builder.app(make_net, SHARDS[:4], rounds=rounds, lr=1e-6, **options)
+        asyncio.run(rc.run(app, seed=1)) if engine == "asyncio" else rc.run_sync(app, engine=engine, seed=1)
+        return min(live[-len(live) // 3 :])  # the peaks depend on the threads
+
+    assert count(30) < count(6) + 12

@@ -9,14 +9,16 @@ from collections.abc import Callable, Hashable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
+from itertools import islice
 from math import frexp, inf
 from time import monotonic, process_time, thread_time
+from traceback import walk_tb
 from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
 import anyio.to_thread
 
-from rolecall.core.context import PRIORITY, Batchable, Computation, Priority
+from rolecall.core.context import CURRENT, PRIORITY, Batchable, Computation, Priority
 from rolecall.core.ids import RoleId
 from rolecall.core.vector_math import initialize_vector_math
 from rolecall.runtime.hosting.short_calls import LONG_S, NOT_RUN, SHORT_S, ShortCalls
@@ -207,6 +209,9 @@ class Threads:
                 if unless():
                     return NOT_RUN
                 return await anyio.to_thread.run_sync(self._when_released, function, args, limiter=self._unlimited)
+            except Exception as error:
+                _clear_thread_frames(error)
+                raise
             finally:  # a moment later, so that the next slice of short calls has queued
                 asyncio.get_running_loop().call_soon(self._queue.release)
         finally:
@@ -254,13 +259,24 @@ def _run_timed(function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     """Call a function; in a traced run, note when it began and ended, by the clock that real event loops use."""
     initialize_vector_math()
     times = COMPUTE_TIMES.get()
-    if times is None:
-        return function(*args)
-    began_s = monotonic()
+    began_s = 0.0 if times is None else monotonic()
     try:
         return function(*args)
+    except Exception:
+        CURRENT.set(None)  # in this call's copy of the context, by which the error's frames would form a cycle with it
+        raise
     finally:
-        times += (began_s, monotonic())
+        if times is not None:
+            times += (began_s, monotonic())
+
+
+def _clear_thread_frames(error: Exception) -> None:
+    """Break the cycle of a thread's error with anyio's frames, which would keep its models until a collection."""
+    for frame, _ in islice(walk_tb(error.__traceback__), 1, None):
+        if frame.f_globals is globals():
+            return  # the job begins here; its frames stay, for a debugger
+        with suppress(RuntimeError):  # that of the thread is still running
+            frame.clear()
 
 
 def _has_runnable_thread() -> bool:

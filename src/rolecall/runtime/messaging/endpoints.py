@@ -183,6 +183,8 @@ class CallEndpoint(_ChannelProxy, Endpoint[P, T], Generic[P, T]):
         except DeadlineExceeded:
             await yield_to_deadline(invocation.deadline)
             raise
+        finally:
+            del invocation  # its error refers to this frame, and such a cycle would keep the arguments
         return result
 
 

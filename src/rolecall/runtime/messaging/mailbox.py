@@ -372,13 +372,12 @@ class MailboxWorker:
         self.current = invocation
         invocation.worker, invocation.state = self, RUNNING
         self.mailbox.handled += 1
-        CURRENT.set(invocation)
         deadline = invocation.deadline
         try:
-            if deadline == inf:
-                await self._run_handler(invocation)
-            elif anyio.current_time() < deadline:
-                self._scope.deadline = deadline
+            if deadline == inf or anyio.current_time() < deadline:
+                if deadline != inf:  # first, since its timer keeps a copy of the context, also when it is cancelled
+                    self._scope.deadline = deadline
+                CURRENT.set(invocation)
                 await self._run_handler(invocation)
             else:
                 invocation.state = WAITING
@@ -409,14 +408,20 @@ class MailboxWorker:
             if not self._cancelled(invocation, error):
                 raise
         except BaseException as error:
-            failure = failure_of(error, mailbox.label)
-            if failure is None:
-                self._unwound(invocation, error)
-                return
-            if not isinstance(failure, Refused):
-                mailbox.node.count_error(mailbox.label, failure)
-            failure, checker = portable(failure, mailbox.label), mailbox.node.checker
-            invocation.fail(failure if checker is None else checker.raised(failure, mailbox.label))
+            self._fail(invocation, error)
+        finally:
+            del invocation  # its error refers to this frame, and such a cycle would keep the arguments
+
+    def _fail(self, invocation: Invocation, error: BaseException) -> None:
+        mailbox = self.mailbox
+        failure = failure_of(error, mailbox.label)
+        if failure is None:
+            self._unwound(invocation, error)
+            return
+        if not isinstance(failure, Refused):
+            mailbox.node.count_error(mailbox.label, failure)
+        failure, checker = portable(failure, mailbox.label), mailbox.node.checker
+        invocation.fail(failure if checker is None else checker.raised(failure, mailbox.label))
 
     def _finish_checked(self, invocation: Invocation, result: Any) -> None:
         mailbox, checker = self.mailbox, self.mailbox.node.checker

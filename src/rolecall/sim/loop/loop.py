@@ -169,6 +169,7 @@ class VirtualLoop(NumberingLoop):
     def _timer_handle_cancelled(self, timer: asyncio.TimerHandle) -> None:
         if timer._scheduled:  # type: ignore[attr-defined]
             timer._scheduled = False  # type: ignore[attr-defined]
+            timer._context = Context()  # type: ignore[attr-defined]  # it stays queued, and would keep a call's model
             self.scheduler.timers.cancelled(DAEMON_TIMER if type(timer) is _DaemonTimer else TIMER)
 
     def create_task(  # type: ignore[override]

@@ -262,6 +262,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
                     await collect(0)
         finally:
             self._exchange = None
+            del collect  # it refers to itself, which would keep all parts until a garbage collection
         if len(means) < len(waves):
             raise exchange.error or TimeoutError
         return [means[wave][who] for wave, parts in enumerate(waves) for who in parts]
