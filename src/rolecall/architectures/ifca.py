@@ -108,7 +108,8 @@ class ClusterCoordinator(PersonalCoordinator):
         if least < self.least_updates <= len(self._selected):
             problem = f"no cluster has the {self.least_updates} updates that rule= needs in round {round}"
             hint = f"Select at least {self.clusters * (self.least_updates - 1) + 1} clients, and more if some fail"
-            if len(sent) >= len(self._selected):  # skipping could repeat for ever
+            is_complete = len(sent) >= len(self._selected) and self._clients_at_start >= self._most_clients
+            if is_complete:  # skipping could repeat for ever
                 raise rc.errors.ConfigError("ifca", problem, hint=hint)
             raise rc.errors.QuorumMissed(f"after failures, {problem}", self.least_updates, least, {}, hint=hint)
         for index, updates in enumerate(groups):

@@ -37,6 +37,19 @@ def test_ifca_misses_its_quorum_if_failures_leave_no_cluster_enough_updates():
     assert last < first
 
 
+def test_ifca_skips_the_rounds_in_which_a_client_that_the_rule_needs_is_away():
+    app = ifca.app(nn.Linear(4, 3), [DATA] * 5, rule=Median(), quorum=0, rounds=12, devices="edge")
+
+    async def main():
+        async with rc.simulation(app) as sim:
+            await sim.until(lambda: sim.role("server/coordinator").clustering.models)  # it has seen all clients
+            sim.at(sim.time_s).crash("client1", how="reset", for_s=0.3)
+            return await sim.finished()
+
+    history = rc.simulate(main, seed=1, threads="inline")
+    assert 1 < len(history.curve("skipped")) < 12
+
+
 @pytest.mark.parametrize(("clients", "text"), [(2, "Median"), (4, "Select at least 5 clients")])
 def test_ifca_with_too_few_clients_for_the_rule_fails_whatever_the_quorum(clients, text):
     with pytest.raises((rc.errors.ApplicationFailed, rc.errors.ConfigError), match=text):
