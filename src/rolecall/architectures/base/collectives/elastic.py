@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final
+from typing import Any, Final
 
 import anyio
 import msgspec
@@ -242,10 +242,11 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         tasks = anyio.create_task_group()
         exchange = _Exchange(roster, tasks.cancel_scope)
 
-        async def collect(wave: int) -> None:
+        # It gets itself as an argument: in its own closure, it would keep all parts until a garbage collection.
+        async def collect(wave: int, again: Callable[..., Coroutine[Any, Any, None]]) -> None:
             parts = waves[wave]
             if wave + 1 < len(waves):  # started from here, so that all members send in the same order
-                tasks.start_soon(collect, wave + 1)
+                tasks.start_soon(again, wave + 1, again)
             try:
                 means[wave] = await reducers.only(parts).call_each(lambda who: PartReducer.reduce_part.bind(parts[who]))
             except rc.errors.RolecallError as error:
@@ -259,10 +260,9 @@ class ElasticAllReduce(PartReducer, Matchmaker):
                 async with tasks:
                     if self.deadline_s is not None:
                         tasks.start_soon(self._watch_progress, exchange, self.deadline_s)
-                    await collect(0)
+                    await collect(0, collect)
         finally:
             self._exchange = None
-            del collect  # it refers to itself, which would keep all parts until a garbage collection
         if len(means) < len(waves):
             raise exchange.error or TimeoutError
         return [means[wave][who] for wave, parts in enumerate(waves) for who in parts]
