@@ -146,13 +146,7 @@ class FirstFails(Objective):
 @pytest.mark.parametrize("engine", ["sim", "local", "asyncio"])
 @pytest.mark.parametrize(
     ("builder", "options"),
-    [
-        (fedavg, {"deadline_s": 600}),
-        (fedavg, {"objective": FirstFails()}),
-        (gossip, {}),
-        (adpsgd, {}),
-        (prsgd, {}),
-    ],
+    [(fedavg, {"deadline_s": 600}), (fedavg, {"objective": FirstFails()}), (gossip, {}), (adpsgd, {}), (prsgd, {})],
 )
 def test_a_longer_run_holds_no_more_models(live, builder, options, engine):
     def count(rounds):
@@ -163,3 +157,16 @@ def test_a_longer_run_holds_no_more_models(live, builder, options, engine):
         return min(live[-len(live) // 3 :])  # the peaks depend on the threads
 
     assert count(30) < count(6) + 12
+
+
+def test_a_comparison_keeps_no_large_models_of_finished_runs(live):
+    def make_large():
+        return nn.Sequential(nn.Linear(4, 300_000), nn.Linear(300_000, 2))
+
+    def count(seeds):
+        gc.collect()
+        live.clear()
+        rc.compare([fedavg.app], make_large, SHARDS[:3], test=SHARDS[3], rounds=1, seeds=seeds, lr=1e-9)
+        return max(live)
+
+    assert count(4) == count(2)

@@ -11,7 +11,6 @@ from torch.utils.data import TensorDataset
 
 import rolecall as rc
 from rolecall.architectures import fedavg, gossip
-from rolecall.core.notices import forget_warnings
 from rolecall.learn import Objective, Transform
 
 X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
@@ -60,7 +59,7 @@ class Distilling(Objective):
         self.teacher = make_net().requires_grad_(False)
 
     def penalty(self, net, inputs, outputs, context):
-        return (outputs - self.teacher(inputs)).square().mean()
+        return (outputs - self.teacher.eval()(inputs)).square().mean()
 
 
 @pytest.mark.parametrize(
@@ -78,8 +77,44 @@ def test_a_seed_that_starts_from_the_attributes_that_another_has_left_gets_a_war
         torch.manual_seed(0)
         return compare({"own": partial(fedavg.app, **make())}, seeds=seeds).runs[-1].points[-1].loss
 
-    forget_warnings()
-    assert (find_loss([0, 1]) != find_loss([1])) == leaks == ("later runs start from them" in caplog.text)
+    for _ in range(2):
+        caplog.clear()
+        assert (find_loss([0, 1]) != find_loss([1])) == leaks == (caplog.text.count("earlier run has changed") == 1)
+
+
+def test_parts_that_are_made_for_each_run_get_no_warning(caplog):
+    compare(
+        {"own": lambda model, data, **options: fedavg.app(model, data, transforms=[Momentum()], **options)}, seeds=3
+    )
+    assert "has changed" not in caplog.text
+
+
+class FailingAtFirst(Growing):
+    def on_end(self, net, context):
+        if len(self.calls) == 1:
+            raise ValueError("once")
+
+
+def test_attributes_that_a_failed_run_has_left_get_a_warning(caplog):
+    runs = compare({"own": partial(fedavg.app, objective=FailingAtFirst())}, [DATA], seeds=2, keep_going=True).runs
+    assert runs[0].error and "earlier run has changed the attributes of FailingAtFirst" in caplog.text
+
+
+def test_a_builder_is_called_as_often_beside_a_demo_as_alone():
+    def count_calls(others):
+        calls = []
+        compare({**others, "own": lambda model, data, **given: calls.append(1) or fedavg.app(model, data, **given)})
+        return len(calls)
+
+    assert count_calls({"demo": "fedavg"}) == count_calls({})
+
+
+def test_epochs_are_not_named_for_a_builder_that_counts_steps(caplog):
+    def in_steps(model, data, **options):
+        return fedavg.app(model, data, local_steps=2, **options)
+
+    compare({"demo": "fedavg", "own": in_steps})
+    assert "runs with" in caplog.text and "epochs" not in caplog.text
 
 
 class Shrinking(Objective):

@@ -272,7 +272,8 @@ def run_specs(
         if not key.strip() or not all(split_values(values)):
             raise ConfigError(f"--vary {text}", "expected KEY=V1,V2", hint="As in --vary fraction=0.1,0.4")
         swept[key.strip()] = list(dict.fromkeys([*swept.get(key.strip(), ()), *map(OptionText, split_values(values))]))
-    variants = plan_variants(contenders, shared_work(work), read_overrides(overrides), swept)
+    shared = shared_work(work)
+    variants = plan_variants(contenders, shared, read_overrides(overrides), swept)
 
     def specify(variant: Variant, seed: int, on_clients: bool = False) -> RunSpec:
         return RunSpec(
@@ -288,7 +289,7 @@ def run_specs(
             main_metric=main_metric,
         )
 
-    on_clients, main_metric = check_plan(variants, seeds, lambda variant: specify(variant, seeds[0]).app())
+    on_clients, main_metric = check_plan(variants, seeds, shared, lambda variant: specify(variant, seeds[0]).app())
     return [specify(variant, seed, on_clients) for seed in seeds for variant in variants]
 
 

@@ -20,7 +20,7 @@ from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.architectures.base.families.elements import has_personal_layers, made_model, model_element
 from rolecall.comparing.contenders import find_contender
-from rolecall.comparing.fingerprints import warn_of_changed_parts
+from rolecall.comparing.fingerprints import SharedParts
 from rolecall.comparing.measuring import (
     build_element,
     calibrates_noise,
@@ -41,6 +41,7 @@ from rolecall.comparing.planning import (
     describe,
     plan_variants,
     remove_testers,
+    warn_of_demo_settings,
 )
 from rolecall.comparing.points import choose_metric
 from rolecall.comparing.recording import ComparedRecording
@@ -145,6 +146,7 @@ def compare(
     on_clients, main_metric = check_plan(
         variants,
         seeds,
+        work,
         lambda each: remove_testers(build_application(each, work, seeds[0])),
         has_test=has_test,
         main_metric=main_metric,
@@ -160,6 +162,7 @@ def compare(
             check_target(target, str(choose_metric([point], main_metric)))
 
     runs: list[ComparedRun] = []
+    parts = SharedParts()
     for seed in seeds:
         for variant, name in zip(variants, _unique_labels(variants), strict=True):
             varied = {key: _recorded(value) for key, value in variant.varied.items()}
@@ -176,6 +179,7 @@ def compare(
             own_rounds = variant.options.get("rounds", variant.contender.bound.get("rounds", budget))
             amount = own_rounds if unit == "round" else budget
             app = with_fields(build_application(variant, work, seed), main_metric=main_metric)
+            parts.check(app)
             models: dict[str, Tensors] = {}
             recording = None if run_dir is None else ComparedRecording(Path(run_dir), name, app, is_first=not runs)
             try:
@@ -213,6 +217,7 @@ def compare(
 def check_plan(
     variants: Sequence[Variant],
     seeds: Sequence[int],
+    work: SharedWork,
     build: Callable[[Variant], App],
     *,
     has_test: bool = False,
@@ -223,9 +228,11 @@ def check_plan(
         problem = f"this comparison needs at least {len(variants) * len(seeds):,} runs"
         raise ConfigError("compare", problem, hint=f"At most {RUNS_MAX:,} are allowed; use fewer seeds or values")
     personal, named, shares_noise = [], set[str](), False
+    first: dict[str, tuple[Variant, Mapping[str, Any]]] = {}
     for variant in variants:
         try:
             validate(app := build(variant))
+            first.setdefault(variant.contender.name, (variant, app.parameters))
             if app.parameters.get("rounds") == ENDLESS and calibrates_noise(app):
                 problem = "its noise is calibrated to the number of rounds, which this comparison's budget leaves open"
                 hint = "Give rounds= as the budget (with the command, --set rounds=N), or give a noise_multiplier"
@@ -240,6 +247,7 @@ def check_plan(
     if len(named := {str(MainMetric.parse(text)) for text in named}) > 1:
         problem = f"the contenders name different ones: {', '.join(sorted(named))}"
         raise ConfigError("main_metric", problem, hint="Give the comparison one with main_metric= or --main-metric")
+    warn_of_demo_settings(first.values(), work)
     if shares_noise:
         logger.warning("compare: with noise_seed, all seeds get the same noise, so their spread is too small. Omit it.")
     if personal and has_test:
@@ -269,9 +277,8 @@ def measure_application(
         model = made_model(element.value) if make is None else make(**element.options)
     if on_clients:
         app, held_out = hold_out_everywhere(remove_testers(app))
-        with warn_of_changed_parts(app):
-            reader = make_cluster_reader(app)
-            return measure(app, model=model, test=held_out, read_data=reader, on_point=on_point, **measuring)
+        reader = make_cluster_reader(app)
+        return measure(app, model=model, test=held_out, read_data=reader, on_point=on_point, **measuring)
     given = work.options.get("test")
     test = build_element(hostings, "test_data", seed)
     if test is None and given is None:
@@ -280,8 +287,7 @@ def measure_application(
             raise ConfigError("compare", "there is no test data to compare the models on", hint="Give test=")
     test = test_set(given) if test is None else test  # type: ignore[arg-type]
     held_out = find_held_out(app, is_on_demand=callable(work.data))
-    with warn_of_changed_parts(app):
-        return measure(remove_testers(app), model=model, test=test, held_out=held_out, on_point=on_point, **measuring)
+    return measure(remove_testers(app), model=model, test=test, held_out=held_out, on_point=on_point, **measuring)
 
 
 def choose_budget(given: Mapping[BudgetUnit, float | None], data: Any) -> tuple[BudgetUnit, float]:

@@ -21,7 +21,7 @@ from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.comparing.api import measure_application
 from rolecall.comparing.contenders import OptionText, builder_file, find_contender
-from rolecall.comparing.fingerprints import Fingerprint
+from rolecall.comparing.fingerprints import Fingerprint, SharedParts
 from rolecall.comparing.meter import BudgetUnit, Measured, Point
 from rolecall.comparing.runs import ComparedRun
 from rolecall.comparing.workload import Workload, application, apply_dataset, read_overrides, read_varied, shared_work
@@ -33,6 +33,7 @@ from rolecall.observe.run_directory import versions
 
 METHOD: Final = 2
 """Part of each key. It changes with the way of measuring, so that older results are not mixed with new ones."""
+_PARTS: Final = SharedParts()  # a worker process serves one comparison
 
 
 class Amount(msgspec.Struct, frozen=True, kw_only=True):
@@ -188,5 +189,6 @@ def execute(
     validate(app)
     work = shared_work(apply_dataset(spec.work, spec.overrides)[0])
     with relay or nullcontext():  # not before, since the command has shown the warnings of the builder
+        _PARTS.check(app)
         measured = measure_application(app, work, on_point, **msgspec.structs.asdict(spec.amount))
     return Result(key=key, spec=spec, measured=measured, versions=versions())

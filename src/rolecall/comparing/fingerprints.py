@@ -5,17 +5,20 @@ from __future__ import annotations
 import copyreg
 import hashlib
 import inspect
-from collections.abc import Generator
-from contextlib import contextmanager, suppress
+import logging
+import weakref
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from rolecall.app.population import sample_roles
 from rolecall.app.spec import App
-from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.codec import encode
 from rolecall.wire.serialization.objects import NotPortable, ObjectPacker, name_in_torch
+
+logger = logging.getLogger(__name__)
 
 
 class Fingerprint(ObjectPacker):
@@ -61,32 +64,47 @@ class Fingerprint(ObjectPacker):
         return name_in_torch(value) or f"{getattr(value, '__module__', '')}:{value.__qualname__}"
 
 
-def hash_contents(value: object) -> str:
+def hash_contents(value: object, fingerprint: Fingerprint | None = None) -> str:
     """Return a text that is equal for objects with equal contents."""
-    fingerprint = Fingerprint()
+    fingerprint = fingerprint or Fingerprint()
     return f"{fingerprint.reference(value)} {fingerprint.digest()}"
 
 
-@contextmanager
-def warn_of_changed_parts(app: App) -> Generator[None]:
-    """Warn of each transform or objective whose attributes the block changes, since the next run starts from them.
+class SharedParts:
+    """Warns of a transform or objective whose attributes a run has changed, when a later run starts from them.
 
     Copies for each run would be silently wrong where a hook or another part refers to the original.
     """
+
+    def __init__(self) -> None:
+        self._first: dict[int, tuple[weakref.ref[object], str]] = {}  # weak: a builder may make new parts for each run
+        self._warned: set[str] = set()
+
+    def check(self, app: App) -> None:
+        """Compare the parts of a run that is about to start with what they were before their first run."""
+        for part in _list_own_parts(app):
+            with suppress(Exception):  # it is only for a warning
+                contents, name = hash_contents(part, _WithoutModes()), type(part).__name__
+                if id(part) not in self._first or self._first[id(part)][0]() is not part:
+                    self._first[id(part)] = weakref.ref(part), contents
+                elif contents != self._first[id(part)][1] and name not in self._warned:
+                    self._warned.add(name)
+                    problem = f"an earlier run has changed the attributes of {name}, which may affect later ones"
+                    logger.warning("compare: %s. Keep values that affect training in context.state.", problem)
+
+
+class _WithoutModes(Fingerprint):
+    """Ignores whether a module is in training mode: an objective calls `eval()` on its teacher in each run."""
+
+    def entry_of(self, value: Any) -> list[Any]:
+        is_module_state = type(value) is dict and "_modules" in value
+        return super().entry_of({**value, "training": None} if is_module_state else value)
+
+
+def _list_own_parts(app: App) -> Iterable[object]:
     parts: dict[int, object] = {}
     for spec in (spec for specs in sample_roles(app).values() for spec in specs.values()):
         for element in filter(None, map(spec.elements.get, ("update_transforms", "local_objective"))):
             held = element.options.get("objectives", element.value)
             parts |= {id(each): each for each in (held if isinstance(held, list) else ()) if not is_packaged(each)}
-    before = {key: _try_hash(part) for key, part in parts.items()}
-    yield
-    for key, part in parts.items():
-        if _try_hash(part) != before[key]:
-            problem = f"a run has changed the attributes of {type(part).__name__}, and later runs start from them"
-            warn_once(f"compare: {problem}. Keep values that affect training in context.state.")
-
-
-def _try_hash(part: object) -> str | None:
-    with suppress(Exception):  # it is only for a warning
-        return hash_contents(part)
-    return None
+    return parts.values()

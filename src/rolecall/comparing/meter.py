@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import time
 from collections import Counter
@@ -38,6 +39,8 @@ BudgetUnit: TypeAlias = Literal["samples", "time_s", "bytes", "round"]
 UNIT_NAMES: Final = {"samples": "samples", "time_s": "virtual seconds", "bytes": "bytes", "round": "rounds"}
 _IDLE_STEPS: Final = 1_000
 """Reports and new models for each node, after which a run that has spent none of its budget is given up."""
+_COLLECT_BYTES: Final = 2**24
+"""The size of the model times the nodes from which a full garbage collection is short beside the run."""
 logger = logging.getLogger(__name__)
 
 
@@ -112,7 +115,11 @@ def measure(
         role = max(absent, key=lambda who: absent[who].rounds)
         among = f"{len(absent):,} roles were excluded. The most often: " if len(absent) > 1 else ""
         logger.warning("%s: %s%s", label or app.name, among, absent[role].told(role, None))
-    return Measured(points=tests.points, models=len(meter.models), wall_s=time.perf_counter() - began)
+    measured = Measured(points=tests.points, models=len(meter.models), wall_s=time.perf_counter() - began)
+    if max((one.params.nbytes for one in meter.models.values()), default=0) * len(app.nodes) >= _COLLECT_BYTES:
+        del meter
+        gc.collect()  # a simulation has cycles, and automatic collection is off during the next one
+    return measured
 
 
 class _Over(Exception):

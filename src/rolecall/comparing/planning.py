@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -157,18 +157,20 @@ def plan_variants(
             varied = dict(zip(swept, values, strict=True))
             variants.append(Variant(each, fixed | varied, varied, unprotected.get(each.name, ())))
     warn_of_replaced(given)
-    _warn_of_demo_settings(variants, work)
     return variants
 
 
-def _warn_of_demo_settings(variants: Sequence[Variant], work: SharedWork) -> None:
-    """Warn of settings that a contender gets by its name, and for which a user's builder beside it has others."""
-    first = [next(sweep) for _, sweep in itertools.groupby(variants, lambda each: each.contender.name)]
-    if not (demos := [each for each in first if each.contender.defaults]):
+def warn_of_demo_settings(built: Collection[tuple[Variant, Mapping[str, Any]]], work: SharedWork) -> None:
+    """Warn of settings that a contender gets by its name, and for which a user's builder beside it has others.
+
+    `built` has a variant of each contender, with the parameters of its application.
+    """
+    if not (demos := [each for each, _ in built if each.contender.defaults]):
         return
-    for own in (each for each in first if not each.contender.defaults):
-        built = _try_options(own.contender, work, own.options, {}).app
-        values = {key: value for key, value in built.parameters.items() if value is not None}
+    for own, parameters in (each for each in built if not each[0].contender.defaults):
+        values = {key: value for key, value in parameters.items() if value is not None}
+        if values.keys() & {"local_steps", "budget_s"}:
+            values.pop("epochs", None)  # it then has no effect
         keys = sorted((SHARED_MEANING & values.keys()) - _offered(own.contender, work, own.options).keys())
         for demo in demos:
             offered = _offered(demo.contender, work, demo.options)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -65,13 +64,17 @@ def read_overrides(overrides: Sequence[str], flag: str = "--set") -> dict[str, O
         if not equals or not key.strip():
             raise ConfigError(f"{flag} {text}", f"found {text!r}, expected KEY=VALUE")
         key, value = key.strip(), value.strip()
-        is_list = key.rpartition(".")[2] in LIST_READERS
-        earlier = found.get(key, value)
-        is_removal = value == "[]" or any(map(means_none, (earlier, value)))
-        if is_list and not is_removal and not re.search(rf"[\[ ,]{re.escape(earlier.strip('[]'))}[\] ,]", f" {value} "):
-            warn_once(f"{flag} {text} replaces {key}={earlier}. {NOT_MERGED}.")
+        if key in found and key.rpartition(".")[2] in LIST_READERS:
+            lost, kept = (_list_items(key, each) for each in (found[key], OptionText(value)))
+            if kept and not lost <= kept:
+                warn_once(f"{flag} {text} replaces {key}={found[key]}. {NOT_MERGED}.")
         found[key] = OptionText(value)
     return found
+
+
+def _list_items(key: str, text: OptionText) -> set[str]:
+    items = value if isinstance(value := read_option(key, text), list) else [value]
+    return {str(item).replace(" ", "") for item in items if not means_none(item)}
 
 
 def read_varied(overrides: Sequence[str], varied: Sequence[str]) -> dict[str, Any]:
