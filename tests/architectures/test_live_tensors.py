@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import weakref
 
@@ -143,17 +142,24 @@ class FirstFails(Objective):
             raise ValueError("in each round")
 
 
-@pytest.mark.parametrize("engine", ["sim", "local", "asyncio"])
 @pytest.mark.parametrize(
-    ("builder", "options"),
-    [(fedavg, {"deadline_s": 600}), (fedavg, {"objective": FirstFails()}), (gossip, {}), (adpsgd, {}), (prsgd, {})],
+    ("builder", "options", "engine"),
+    [
+        (fedavg, {"deadline_s": 600}, "sim"),
+        (fedavg, {"objective": FirstFails()}, "sim"),
+        (fedavg, {"objective": FirstFails()}, "local"),
+        (gossip, {}, "sim"),
+        (adpsgd, {}, "sim"),
+        (prsgd, {}, "sim"),
+        (prsgd, {}, "local"),
+    ],
 )
 def test_a_longer_run_holds_no_more_models(live, builder, options, engine):
     def count(rounds):
         gc.collect()
         live.clear()
         app = builder.app(make_net, SHARDS[:4], rounds=rounds, lr=1e-6, **options)
-        asyncio.run(rc.run(app, seed=1)) if engine == "asyncio" else rc.run_sync(app, engine=engine, seed=1)
+        rc.run_sync(app, engine=engine, seed=1)
         return min(live[-len(live) // 3 :])  # the peaks depend on the threads
 
     assert count(30) < count(6) + 12

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import threading
 import time
 from collections.abc import Callable
@@ -360,3 +361,23 @@ async def test_a_function_that_is_next_waits_for_a_thread_before_all_others():
         await anyio.wait_all_tasks_blocked()
         go_on.set()
     assert order == ["running", "next", "normal"]
+
+
+async def test_callers_whose_threads_raise_the_same_error_object_all_continue():
+    threads = Threads(4)
+
+    async def recover(download, arrival, cost):
+        def wait():
+            arrival.wait()
+            download.result()
+
+        with pytest.raises(OSError, match="no data"):
+            await threads.run("n/r", wait, (), cost)
+        await asyncio.sleep(0.002)
+
+    for attempt in range(100):  # the threads have to race; a new cost each time keeps the calls from counting as short
+        download, arrival = concurrent.futures.Future(), threading.Barrier(4)
+        download.set_exception(OSError("no data"))
+        tasks = [asyncio.create_task(recover(download, arrival, 2.0**attempt)) for _ in range(4)]
+        done, _ = await asyncio.wait(tasks, timeout=60)
+        assert [task.result() for task in done] == [None] * 4

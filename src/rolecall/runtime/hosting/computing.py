@@ -9,10 +9,8 @@ from collections.abc import Callable, Hashable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
-from itertools import islice
 from math import frexp, inf
 from time import monotonic, process_time, thread_time
-from traceback import walk_tb
 from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
@@ -208,19 +206,27 @@ class Threads:
             try:
                 if unless():
                     return NOT_RUN
-                return await anyio.to_thread.run_sync(self._when_released, function, args, limiter=self._unlimited)
-            except Exception as error:
-                _clear_thread_frames(error)
-                raise
+                # An error that passed through anyio's frames would form a cycle with them, and keep the job's models.
+                errors: list[Exception] = []
+                result = await anyio.to_thread.run_sync(
+                    self._when_released, function, args, errors, limiter=self._unlimited
+                )
+                if errors:
+                    raise errors.pop()
+                return result
             finally:  # a moment later, so that the next slice of short calls has queued
                 asyncio.get_running_loop().call_soon(self._queue.release)
         finally:
             self._in_threads -= 1
 
-    def _when_released(self, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    def _when_released(self, function: Callable[..., Any], args: tuple[Any, ...], errors: list[Exception]) -> Any:
         if self._exclusive:
             self._released.wait(HOLD_S)
-        return _run_timed(function, args)
+        try:
+            return _run_timed(function, args)
+        except Exception as error:
+            errors.append(error)
+            return None
 
     async def _ahead(self, function: Callable[..., Any], args: tuple[Any, ...], priority: Priority) -> Any:
         if priority is Priority.EXCLUSIVE:
@@ -268,15 +274,6 @@ def _run_timed(function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     finally:
         if times is not None:
             times += (began_s, monotonic())
-
-
-def _clear_thread_frames(error: Exception) -> None:
-    """Break the cycle of a thread's error with anyio's frames, which would keep its models until a collection."""
-    for frame, _ in islice(walk_tb(error.__traceback__), 1, None):
-        if frame.f_globals is globals():
-            return  # the job begins here; its frames stay, for a debugger
-        with suppress(RuntimeError):  # that of the thread is still running
-            frame.clear()
 
 
 def _has_runnable_thread() -> bool:
