@@ -216,6 +216,7 @@ def test_the_clients_models_of_a_command_are_in_its_checkpoint(rolecall, tmp_pat
         ("transforms=clip_norm(0.5)", "transforms=[clip_norm(0.5), clip_norm(2)]", False),
         ("transforms=[]", "transforms=clip_norm(0.5)", False),
         ("transforms=[clip_norm(1),clip_norm(2)]", "transforms=[clip_norm(1), clip_norm(3), clip_norm(2)]", False),
+        ("transforms=[clip_norm(1)", "transforms=clip_norm(2)", True),
         ("transforms=clip_norm", "transforms=clip_norm(2)", True),
         ("lr=0.1", "lr=0.2", False),
     ],

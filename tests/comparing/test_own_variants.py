@@ -89,6 +89,26 @@ def test_parts_that_are_made_for_each_run_get_no_warning(caplog):
     assert "has changed" not in caplog.text
 
 
+def test_attributes_that_another_comparison_has_left_get_a_warning(caplog):
+    own = {"own": partial(fedavg.app, objective=Growing())}
+    compare(own)
+    assert "has changed" not in caplog.text
+    compare(own)
+    assert "has changed" in caplog.text
+
+
+def test_a_changed_value_that_new_parts_share_gets_a_warning(caplog):
+    calls = []
+
+    def build(model, data, **options):
+        objective = Growing()
+        objective.calls = calls
+        return fedavg.app(model, data, objective=objective, **options)
+
+    compare({"own": build}, seeds=2)
+    assert "has changed" in caplog.text
+
+
 class FailingAtFirst(Growing):
     def on_end(self, net, context):
         if len(self.calls) == 1:

@@ -105,13 +105,13 @@ class ClusterCoordinator(PersonalCoordinator):
         state.of |= {who: index for who, index in self._choices.items() if who in sent}
         groups = [{who: sent[who] for who in sent if state.of[who] == index} for index in range(self.clusters)]
         least = min(self.least_updates, max(map(len, groups)))  # with too few selected, the rule raises its error
-        if least < self.least_updates <= len(self._selected):
+        if least < self.least_updates:
             problem = f"no cluster has the {self.least_updates} updates that rule= needs in round {round}"
             hint = f"Select at least {self.clusters * (self.least_updates - 1) + 1} clients, and more if some fail"
-            is_complete = len(sent) >= len(self._selected) and self._clients_at_start >= self._most_clients
-            if is_complete:  # skipping could repeat for ever
-                raise rc.errors.ConfigError("ifca", problem, hint=hint)
-            raise rc.errors.QuorumMissed(f"after failures, {problem}", self.least_updates, least, {}, hint=hint)
+            if len(sent) < len(self._selected) or self._clients_at_start < self._most_clients:
+                raise rc.errors.QuorumMissed(f"after failures, {problem}", self.least_updates, least, {}, hint=hint)
+            if len(sent) >= self.least_updates:  # skipping could repeat for ever
+                raise rc.errors.ConfigError("ifca", f"with {len(sent)} clients taking part, {problem}", hint=hint)
         for index, updates in enumerate(groups):
             if len(updates) >= least:
                 await self.aggregator._announce_round(round, f"cluster{index}")  # pyright: ignore[reportPrivateUsage]

@@ -179,11 +179,10 @@ def compare(
             own_rounds = variant.options.get("rounds", variant.contender.bound.get("rounds", budget))
             amount = own_rounds if unit == "round" else budget
             app = with_fields(build_application(variant, work, seed), main_metric=main_metric)
-            parts.check(app)
             models: dict[str, Tensors] = {}
             recording = None if run_dir is None else ComparedRecording(Path(run_dir), name, app, is_first=not runs)
             try:
-                with recording or nullcontext():
+                with recording or nullcontext(), parts.watch(app):
                     measured = measure_application(
                         app,
                         work,

@@ -33,7 +33,6 @@ from rolecall.observe.run_directory import versions
 
 METHOD: Final = 2
 """Part of each key. It changes with the way of measuring, so that older results are not mixed with new ones."""
-_PARTS: Final = SharedParts()  # a worker process serves one comparison
 
 
 class Amount(msgspec.Struct, frozen=True, kw_only=True):
@@ -188,7 +187,7 @@ def execute(
     app = spec.app()
     validate(app)
     work = shared_work(apply_dataset(spec.work, spec.overrides)[0])
-    with relay or nullcontext():  # not before, since the command has shown the warnings of the builder
-        _PARTS.check(app)
+    # The relay begins only here, since the command has shown the warnings of the builder.
+    with relay or nullcontext(), SharedParts().watch(app):
         measured = measure_application(app, work, on_point, **msgspec.structs.asdict(spec.amount))
     return Result(key=key, spec=spec, measured=measured, versions=versions())

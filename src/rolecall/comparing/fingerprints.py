@@ -6,10 +6,10 @@ import copyreg
 import hashlib
 import inspect
 import logging
-import weakref
-from collections.abc import Iterable
-from contextlib import suppress
-from typing import Any
+from collections import deque
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager, suppress
+from typing import Any, ClassVar
 
 from rolecall.app.population import sample_roles
 from rolecall.app.spec import App
@@ -76,21 +76,30 @@ class SharedParts:
     Copies for each run would be silently wrong where a hook or another part refers to the original.
     """
 
+    _left: ClassVar[deque[str]] = deque(maxlen=4_096)
+    """Hashes of changed parts. A later run may belong to another comparison, or have a new part with those values."""
+
     def __init__(self) -> None:
-        self._first: dict[int, tuple[weakref.ref[object], str]] = {}  # weak: a builder may make new parts for each run
         self._warned: set[str] = set()
 
-    def check(self, app: App) -> None:
-        """Compare the parts of a run that is about to start with what they were before their first run."""
-        for part in _list_own_parts(app):
-            with suppress(Exception):  # it is only for a warning
-                contents, name = hash_contents(part, _WithoutModes()), type(part).__name__
-                if id(part) not in self._first or self._first[id(part)][0]() is not part:
-                    self._first[id(part)] = weakref.ref(part), contents
-                elif contents != self._first[id(part)][1] and name not in self._warned:
-                    self._warned.add(name)
-                    problem = f"an earlier run has changed the attributes of {name}, which may affect later ones"
-                    logger.warning("compare: %s. Keep values that affect training in context.state.", problem)
+    @contextmanager
+    def watch(self, app: App) -> Generator[None]:
+        """Check the parts of the run in the block, and note those that it changes."""
+        parts = [(part, _try_hash(part)) for part in _list_own_parts(app)]
+        for name in sorted({type(part).__name__ for part, before in parts if before in self._left} - self._warned):
+            self._warned.add(name)
+            problem = f"an earlier run has changed the attributes of {name}, which may affect later ones"
+            logger.warning("compare: %s. Keep values that affect training in context.state.", problem)
+        try:
+            yield
+        finally:
+            self._left.extend(after for part, before in parts if (after := _try_hash(part)) and after != before)
+
+
+def _try_hash(part: object) -> str | None:
+    with suppress(Exception):  # it is only for a warning
+        return hash_contents(part, _WithoutModes())
+    return None
 
 
 class _WithoutModes(Fingerprint):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -73,7 +74,10 @@ def read_overrides(overrides: Sequence[str], flag: str = "--set") -> dict[str, O
 
 
 def _list_items(key: str, text: OptionText) -> set[str]:
-    items = value if isinstance(value := read_option(key, text), list) else [value]
+    value: Any = str(text)
+    with suppress(ConfigError):  # a value that is replaced need not be valid
+        value = read_option(key, text)
+    items = value if isinstance(value, list) else [value]
     return {str(item).replace(" ", "") for item in items if not means_none(item)}
 
 
