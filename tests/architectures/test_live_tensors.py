@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import weakref
 
+import anyio
 import numpy as np
 import pytest
 from msgspec import structs
@@ -142,12 +143,20 @@ class FirstFails(Objective):
             raise ValueError("in each round")
 
 
+class FirstDiverges(Objective):
+    def on_end(self, net, context):
+        if context.client.endswith("1"):
+            net[0].weight.data.fill_(np.nan)
+
+
 @pytest.mark.parametrize(
     ("builder", "options", "engine"),
     [
         (fedavg, {"deadline_s": 600}, "sim"),
         (fedavg, {"objective": FirstFails()}, "sim"),
         (fedavg, {"objective": FirstFails()}, "local"),
+        (fedavg, {"objective": FirstFails(), "secure": "secagg"}, "sim"),
+        (fedavg, {"objective": FirstDiverges(), "secure": "secagg"}, "sim"),
         (gossip, {}, "sim"),
         (adpsgd, {}, "sim"),
         (prsgd, {}, "sim"),
@@ -176,3 +185,19 @@ def test_a_comparison_keeps_no_large_models_of_finished_runs(live):
         return max(live)
 
     assert count(4) == count(2)
+
+
+def test_a_simulation_frees_the_models_of_crashed_nodes(live, monkeypatch):
+    monkeypatch.setattr("rolecall.sim.world._COLLECT_AFTER_BYTES", 0, raising=False)  # as for a large model
+
+    async def crash_often():
+        counts = []
+        async with rc.simulation(dpsgd.app(make_net, SHARDS[:4], rounds=10**6, lr=1e-6, devices="edge")) as sim:
+            for _ in range(8):
+                await anyio.sleep(0.2)
+                counts.append(live[-1])
+                sim.at(sim.time_s).crash("node2", how="reset", for_s=0.1)
+        return counts
+
+    counts = rc.simulate(crash_often, seed=1, threads="inline")
+    assert counts[-1] <= counts[1] + 4

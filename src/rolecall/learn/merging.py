@@ -46,8 +46,8 @@ class InvalidUpdate(CallerError):
 def validate_updates(updates: Mapping[K, U], like: Tensors) -> dict[K, U]:
     """Return the updates if all can be averaged with the model `like`; otherwise raise `InvalidUpdate`."""
     valid, invalid = split_updates(updates, like)
-    for error in invalid.values():
-        raise error
+    for role in invalid:
+        raise invalid.pop(role)  # a variable that kept it would form a cycle with this frame
     return valid
 
 

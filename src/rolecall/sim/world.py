@@ -46,6 +46,8 @@ _SILENT: Final = logging.Logger("rolecall.crashed")
 _SILENT.disabled = True
 _COLLECT_EVERY: Final = 8_192
 """Closed clients after which their reference cycles are freed; they are too old for the scheduler's collections."""
+_COLLECT_AFTER_BYTES: Final = 256 * 2**20
+"""Traffic after which a restart frees the cycles of crashed nodes; small models rarely pay for that collection."""
 _ENDED: Final = frozenset({Status.STOPPED.value, Status.FAILED.value})
 
 
@@ -127,7 +129,7 @@ class World:
         self.idle: IdleClients | None = None
         """Present if nodes have been left dormant."""
         self._throttled: dict[str, Device] = {}  # of closed clients, whose cores keep their credit
-        self._forgotten = 0
+        self._forgotten = self._collected_at_bytes = 0
         self._restarts: dict[asyncio.Task[None], str] = {}
         self._closing = False
 
@@ -493,6 +495,10 @@ class World:
             for instance in hosted:
                 await self.start(instance)
             self.on_restarted(name, hosted)
+            if self.sent_bytes - self._collected_at_bytes > _COLLECT_AFTER_BYTES:
+                self._collected_at_bytes = self.sent_bytes
+                del before
+                gc.collect()
         except Exception as error:
             self.failure(error)
 

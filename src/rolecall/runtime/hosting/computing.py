@@ -24,6 +24,7 @@ from rolecall.runtime.hosting.thread_queue import FRONT, ThreadQueue, take_place
 from rolecall.runtime.messaging.failures import contained
 from rolecall.runtime.messaging.tracing import COMPUTE_TIMES
 
+_JOB_ERRORS: Final = (Exception, asyncio.CancelledError)  # `stop_if_cancelled` raises the second
 THREADS_MAX: Final = 256
 """Worker threads of a process, where the application does not say how many, however many functions wait."""
 PROBATION: Final = 4
@@ -207,7 +208,7 @@ class Threads:
                 if unless():
                     return NOT_RUN
                 # An error that passed through anyio's frames would form a cycle with them, and keep the job's models.
-                errors: list[Exception] = []
+                errors: list[BaseException] = []
                 result = await anyio.to_thread.run_sync(
                     self._when_released, function, args, errors, limiter=self._unlimited
                 )
@@ -219,12 +220,12 @@ class Threads:
         finally:
             self._in_threads -= 1
 
-    def _when_released(self, function: Callable[..., Any], args: tuple[Any, ...], errors: list[Exception]) -> Any:
+    def _when_released(self, function: Callable[..., Any], args: tuple[Any, ...], errors: list[BaseException]) -> Any:
         if self._exclusive:
             self._released.wait(HOLD_S)
         try:
             return _run_timed(function, args)
-        except Exception as error:
+        except _JOB_ERRORS as error:
             errors.append(error)
             return None
 
@@ -268,7 +269,7 @@ def _run_timed(function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     began_s = 0.0 if times is None else monotonic()
     try:
         return function(*args)
-    except Exception:
+    except _JOB_ERRORS:
         CURRENT.set(None)  # in this call's copy of the context, by which the error's frames would form a cycle with it
         raise
     finally:

@@ -338,5 +338,5 @@ class Gathering(Generic[T]):
         least = self._within.least(len(self._calls))
         if self._answered < least:
             failures = self._ordered(self.failures)
-            error = QuorumMissed(f"{self._host.id}: {self.channel}", least, self._answered, failures)
-            raise error from next(iter(failures.values()), None)
+            where = f"{self._host.id}: {self.channel}"
+            raise QuorumMissed(where, least, self._answered, failures) from next(iter(failures.values()), None)

@@ -119,6 +119,7 @@ class ShortCalls:
                 call.over = loop.create_future()
                 with anyio.CancelScope(shield=True):
                     await call.over
+            call.error = None  # its traceback has the call
             raise
         if call.error is None:
             return call.result

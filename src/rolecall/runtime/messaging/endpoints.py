@@ -251,7 +251,10 @@ class Handle(TaskHandle[T, Any], Generic[T]):
         self._told = True
         if self._future.cancelled():
             raise LifecycleError(f"{self._invocation.label}: the task was cancelled; it has no result.")
-        return self._future.result()
+        try:
+            return self._future.result()
+        finally:
+            del self  # the task's error refers to this frame
 
     async def cancel(self) -> Outcome:
         return await self._invocation.outcome()
@@ -315,7 +318,11 @@ class StreamReader(ItemStream[T], Generic[T]):
                 self._over = True
                 if (error := _failure(self._invocation)) is not None:
                     await yield_to_deadline(self._deadline)
-                    raise error from None
+                    self._invocation = None  # it has the error, whose frames have this reader
+                    try:
+                        raise error from None
+                    finally:
+                        del error
             raise
 
     async def aclose(self) -> None:

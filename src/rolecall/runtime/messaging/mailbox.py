@@ -437,14 +437,16 @@ class MailboxWorker:
 
     async def _write_items(self, invocation: Invocation) -> None:
         mailbox, items, checker = self.mailbox, invocation.items, self.mailbox.node.checker
-        async with contextlib.aclosing(mailbox.handler(*invocation.args, **invocation.kwargs)) as written:
+        caller, writer = invocation.caller, mailbox.handler(*invocation.args, **invocation.kwargs)
+        del invocation  # its error refers to this frame
+        async with contextlib.aclosing(writer) as written:
             async for item in written:
                 warn_of_gradients(item, "An item", mailbox.name)
                 if checker is not None:
                     hint = _choose_hint(item, mailbox.signature.promised_item, mailbox.signature.item)
                     item = checker.handed_over(item, hint, mailbox.label, "item", mailbox.role)
                 if mailbox.node.tracer is not None:
-                    mailbox.node.tracer.count_returned(mailbox.role, invocation.caller, item)
+                    mailbox.node.tracer.count_returned(mailbox.role, caller, item)
                 await items.write(item)
 
     # ------------------------------------------------------------------------------------------ unwinding

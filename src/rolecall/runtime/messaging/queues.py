@@ -386,6 +386,7 @@ class BoundedQueue(Generic[M]):
             await receipt.future
         finally:
             self._receipts.remove(receipt)
+            receipt.future = None  # its error refers to this frame
 
     def _pop(self, key: Hashable, source: RoleId | None) -> _Entry[M] | None:
         """Take the oldest fitting item out, of those that wait for room too: a full queue may hold others."""

@@ -390,6 +390,7 @@ class _Stages:
                     tasks.start_soon(ask, who)
         self.failures |= {who: errors[who] for who in self.clients if who in errors}
         self.clients = {who: client for who, client in self.clients.items() if who not in errors}
+        errors.clear()  # their frames refer to it
 
     async def _receive(self, who: rc.RoleId, order: SecureOrder | None) -> SecureReply:
         deadline_s = (self._test_limits or self._role).deadline_s
