@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import threading
 import time
@@ -14,6 +15,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
+from rolecall.core.context import Priority, prioritized
 from rolecall.learn import stop_if_cancelled
 
 CALLS = 20
@@ -46,6 +48,10 @@ class Failing(rc.Role):
         await self.compute(run_until_cancelled, values)
 
 
+def fail(values):
+    raise ValueError("in each job")
+
+
 class Calling(rc.Role):
     case: str = rc.option("call", "how it calls")
     workers: rc.Group[Failing] = rc.many()
@@ -64,6 +70,17 @@ class Calling(rc.Role):
                 elif self.case == "stream":
                     async with worker.write(values) as items:
                         _ = [item async for item in items]
+                elif self.case == "merge":
+                    SEEN.append(weakref.ref(values))
+                    with prioritized(Priority.FIRST):
+                        await self.compute(fail, values)
+                elif self.case == "asyncio":
+                    SEEN.append(weakref.ref(values))
+                    BEGUN.clear()
+                    job = asyncio.ensure_future(self.compute(run_until_cancelled, values))
+                    await anyio.to_thread.run_sync(BEGUN.wait)
+                    job.cancel()
+                    await asyncio.wait([job])
                 else:
                     BEGUN.clear()
                     handle = await worker.straggle.start(values)
@@ -72,7 +89,7 @@ class Calling(rc.Role):
         self.log(calls=len(SEEN), alive=sum(each() is not None for each in SEEN))
 
 
-@pytest.mark.parametrize("case", ["call", "group", "task", "stream", "cancel"])
+@pytest.mark.parametrize("case", ["call", "group", "task", "stream", "cancel", "asyncio", "merge"])
 def test_a_caller_that_continues_keeps_only_the_last_arguments(case):
     roles = {"a": {"caller": rc.RoleSpec(Calling, {"case": case})}, "b": {"worker": rc.RoleSpec(Failing)}}
     nodes = {name: rc.NodeSpec() for name in roles}

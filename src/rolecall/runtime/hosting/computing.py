@@ -207,34 +207,23 @@ class Threads:
             try:
                 if unless():
                     return NOT_RUN
-                # An error that passed through anyio's frames would form a cycle with them, and keep the job's models.
-                errors: list[BaseException] = []
-                result = await anyio.to_thread.run_sync(
-                    self._when_released, function, args, errors, limiter=self._unlimited
-                )
-                if errors:
-                    raise errors.pop()
-                return result
+                return await _to_thread(self._when_released, function, args, self._unlimited)
             finally:  # a moment later, so that the next slice of short calls has queued
                 asyncio.get_running_loop().call_soon(self._queue.release)
         finally:
             self._in_threads -= 1
 
-    def _when_released(self, function: Callable[..., Any], args: tuple[Any, ...], errors: list[BaseException]) -> Any:
+    def _when_released(self, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
         if self._exclusive:
             self._released.wait(HOLD_S)
-        try:
-            return _run_timed(function, args)
-        except _JOB_ERRORS as error:
-            errors.append(error)
-            return None
+        return _run_timed(function, args)
 
     async def _ahead(self, function: Callable[..., Any], args: tuple[Any, ...], priority: Priority) -> Any:
         if priority is Priority.EXCLUSIVE:
             self._exclusive += 1
             self._released.clear()
         try:
-            return await anyio.to_thread.run_sync(_run_timed, function, args, limiter=self._first)
+            return await _to_thread(_run_timed, function, args, self._first)
         finally:
             if priority is Priority.EXCLUSIVE:
                 asyncio.get_running_loop().call_later(HANDOVER_S, self._release)
@@ -260,6 +249,31 @@ class Threads:
 
     def _is_held_up(self) -> bool:
         return self._exclusive > 0 or _has_runnable_thread()
+
+
+async def _to_thread(
+    run: Callable[..., Any], function: Callable[..., Any], args: tuple[Any, ...], limiter: anyio.CapacityLimiter
+) -> Any:
+    """Return `run(function, args)` from a worker thread.
+
+    Its error comes back as a value: with anyio's frames it would form a cycle, which keeps the job's models.
+    """
+    errors: list[BaseException] = []
+    result = await anyio.to_thread.run_sync(_catch, run, function, args, errors, limiter=limiter)
+    if errors:
+        raise errors.pop()
+    return result
+
+
+def _catch(
+    run: Callable[..., Any], function: Callable[..., Any], args: tuple[Any, ...], errors: list[BaseException]
+) -> Any:
+    try:
+        return run(function, args)
+    except _JOB_ERRORS as error:
+        errors.append(error)
+        del errors  # a caller that asyncio has cancelled never takes it out
+        return None
 
 
 def _run_timed(function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
