@@ -109,6 +109,17 @@ def test_a_changed_value_that_new_parts_share_gets_a_warning(caplog):
     assert "has changed" in caplog.text
 
 
+def test_a_changed_part_gets_a_warning_also_if_its_builder_sets_an_attribute(caplog):
+    shared = Growing()
+
+    def build(model, data, **options):
+        shared.seed = options["seed"]
+        return fedavg.app(model, data, objective=shared, **options)
+
+    compare({"own": build}, seeds=2)
+    assert "has changed" in caplog.text
+
+
 class FailingAtFirst(Growing):
     def on_end(self, net, context):
         if len(self.calls) == 1:

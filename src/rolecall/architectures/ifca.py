@@ -108,7 +108,8 @@ class ClusterCoordinator(PersonalCoordinator):
         if least < self.least_updates:
             problem = f"no cluster has the {self.least_updates} updates that rule= needs in round {round}"
             hint = f"Select at least {self.clusters * (self.least_updates - 1) + 1} clients, and more if some fail"
-            if len(sent) < len(self._selected) or self._clients_at_start < self._most_clients:
+            expected = len(self._selected) + max(0, self._most_clients - self._clients_at_start)
+            if expected > len(sent) and expected >= self.least_updates:
                 raise rc.errors.QuorumMissed(f"after failures, {problem}", self.least_updates, least, {}, hint=hint)
             if len(sent) >= self.least_updates:  # skipping could repeat for ever
                 raise rc.errors.ConfigError("ifca", f"with {len(sent)} clients taking part, {problem}", hint=hint)

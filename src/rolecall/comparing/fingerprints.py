@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from typing import Any, ClassVar
+from weakref import WeakValueDictionary
 
 from rolecall.app.population import sample_roles
 from rolecall.app.spec import App
@@ -76,8 +77,9 @@ class SharedParts:
     Copies for each run would be silently wrong where a hook or another part refers to the original.
     """
 
+    # Both outlast a comparison. The hashes find a new part that holds the values of a changed one.
+    _changed: ClassVar[WeakValueDictionary[int, object]] = WeakValueDictionary()
     _left: ClassVar[deque[str]] = deque(maxlen=4_096)
-    """Hashes of changed parts. A later run may belong to another comparison, or have a new part with those values."""
 
     def __init__(self) -> None:
         self._warned: set[str] = set()
@@ -86,14 +88,18 @@ class SharedParts:
     def watch(self, app: App) -> Generator[None]:
         """Check the parts of the run in the block, and note those that it changes."""
         parts = [(part, _try_hash(part)) for part in _list_own_parts(app)]
-        for name in sorted({type(part).__name__ for part, before in parts if before in self._left} - self._warned):
+        names = {type(part).__name__ for part, before in parts if id(part) in self._changed or before in self._left}
+        for name in sorted(names - self._warned):
             self._warned.add(name)
             problem = f"an earlier run has changed the attributes of {name}, which may affect later ones"
             logger.warning("compare: %s. Keep values that affect training in context.state.", problem)
         try:
             yield
         finally:
-            self._left.extend(after for part, before in parts if (after := _try_hash(part)) and after != before)
+            for part, before in parts:
+                if (after := _try_hash(part)) and after != before:
+                    self._changed[id(part)] = part
+                    self._left.append(after)
 
 
 def _try_hash(part: object) -> str | None:

@@ -58,6 +58,11 @@ def test_ifca_with_too_few_clients_for_the_rule_fails_whatever_the_quorum(client
         run(ifca, [DATA] * clients, rule=Median(), quorum=0)
 
 
+def test_ifca_does_not_blame_failures_for_a_selection_that_is_too_small():
+    with pytest.raises(rc.errors.ApplicationFailed, match="ConfigError: Median"):
+        run(ifca, [DATA] * 2, rule=Median(), objective=FailingOnce(), quorum=0)
+
+
 @pytest.mark.filterwarnings("ignore:overflow")
 @pytest.mark.parametrize(
     ("builder", "options"), [(fedavg, {}), (fedbuff, {"buffer_size": 2}), (diloco, {"local_steps": 1})]
