@@ -233,6 +233,8 @@ def _hash(value: Any, note: Callable[[Any], None] = lambda code: None) -> str:
         left -= 1
         if depth > _DEPTH or left < 0:
             return None
+        if _is(value, FunctionType):
+            value = inspect.unwrap(value, stop=lambda wrapper: not _is_added_in_run(wrapper))
         note(value if _is(value, FunctionType | type) else type(value))
         return _describe(value, partial(describe, depth=depth + 1))
 
@@ -240,6 +242,11 @@ def _hash(value: Any, note: Callable[[Any], None] = lambda code: None) -> str:
         return hashlib.blake2b(repr(describe(value, 0)).encode(errors="replace"), digest_size=8).hexdigest()
     except Exception:  # of an unusual object, which the run may never use
         return ""
+
+
+def _is_added_in_run(wrapper: Any) -> bool:
+    """Return whether a function is one of those that training wraps around methods of datasets and optimizers."""
+    return str(getattr(wrapper, "__globals__", {}).get("__name__")).startswith(("rolecall.learn.", "torch.optim."))
 
 
 def _describe(value: Any, inner: Callable[[Any], Any]) -> Any:

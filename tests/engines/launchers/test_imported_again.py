@@ -11,7 +11,9 @@ import pytest
 import torch
 
 import rolecall as rc
+from rolecall.architectures import fedavg
 from rolecall.core.notices import forget_warnings
+from rolecall.learn import TorchModel
 
 SCRIPT = """
 import argparse, enum, functools, logging, os, time
@@ -122,3 +124,35 @@ def test_an_edited_module_and_a_setting_of_torch_get_a_warning(tmp_path, monkeyp
     assert not run()
     monkeypatch.setattr(torch.backends.cudnn, "deterministic", True)
     assert "than this process: torch.backends.cudnn.deterministic." in run()
+
+
+WRAPPED = """
+import torch
+
+class Items(torch.utils.data.Dataset):
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return torch.ones(4) * index, index % 2
+
+class Plain(torch.optim.SGD):
+    def step(self):
+        return super().step()
+
+def train(net, loader, context):
+    optimizer = Plain(net.parameters(), context.lr)
+    for x, y in loader:
+        torch.nn.functional.cross_entropy(net(x), y).backward()
+        optimizer.step()
+"""
+
+
+@pytest.mark.integration
+def test_methods_that_an_earlier_run_has_wrapped_get_no_warning(tmp_path, monkeypatch, caplog):
+    (tmp_path / "wrapped_methods.py").write_text(WRAPPED)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "wrapped_methods", module := importlib.import_module("wrapped_methods"))
+    app = fedavg.app(TorchModel(torch.nn.Linear(4, 2), train=module.train), module.Items(), clients=2, rounds=1)
+    here, there = (rc.run_sync(app, seed=1, engine=engine).digest for engine in ("local", "processes"))
+    assert here == there and "other values" not in caplog.text
