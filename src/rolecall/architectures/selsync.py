@@ -35,6 +35,7 @@ from rolecall.architectures.base.training.local import count_samples, list_user_
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.core.options import Configurable
+from rolecall.core.randomness import DRAW_KEY
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Dataset, apply_gradient, gradient_at, lr_at
 from rolecall.learn.model import computation
@@ -123,7 +124,13 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         smoothing = self.smoothing or min(1.0, len(self.members) / 100)
         last_turn = state.turn + (epochs or 0)  # an epoch is a pass over one chunk
         for _ in range(self.local_steps) if epochs is None else iter(lambda: state.turn, last_turn):
-            params, norm = await self._step(params, round, *await self._next_batch())
+            place = 0 if self.chunks is None else state.turn % self.chunks.count
+            chunk, batch = await self._next_batch()
+            token = DRAW_KEY.set((place,) if place else ())  # all chunks of a rotation have the same batch numbers
+            try:
+                params, norm = await self._step(params, round, chunk, batch)
+            finally:
+                DRAW_KEY.reset(token)
             if norm is None:
                 continue
             state.squared_norms = [*state.squared_norms[-self.window :], norm**2]

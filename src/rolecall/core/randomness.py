@@ -182,13 +182,11 @@ def is_packaged(function: Any) -> bool:
 class PrivateRandom:
     """Draws that a seed decides; they go on where they stopped.
 
-    `of` names the generators that are concerned, all by default. `spare` says that what draws here may find its states
-    changed by what draws within it, as long as they are the same each time. That saves a simulation, which makes
-    thousands of roles, to put them back.
+    `of` names the generators that are concerned, all by default.
     """
 
-    def __init__(self, seed: int, of: Collection[str] = GENERATORS, *, spare: bool = False) -> None:
-        self.seed, self._of, self.spare = seed, of, spare
+    def __init__(self, seed: int, of: Collection[str] = GENERATORS) -> None:
+        self.seed, self._of = seed, of
         self._own: dict[str, Any] = {}
         self._outer: list[dict[str, Any]] = []
 
@@ -215,10 +213,6 @@ class PrivateRandom:
                 yield
                 return
             try:
-                if once and _turns.are_spare:
-                    self._seed_all()
-                    yield
-                    return
                 self._enter()
                 try:
                     yield
@@ -228,20 +222,12 @@ class PrivateRandom:
                 _turns.give()
 
     async def running(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine function whose draws come from here; others draw from elsewhere while it waits.
-
-        Where draws are spare, as in a simulation, that holds until it waits for the first time.
-        """
-        if _turns.is_mine and _turns.are_spare:
-            self._seed_all()
-            return await function()
+        """Run a coroutine function whose draws come from here; others draw from elsewhere while it waits."""
         return await _stepwise(function(), self)
 
-    def _seed_all(self) -> None:
-        for generator in _generators(self._of).values():
-            generator.seed(self.seed)
-
     def _enter(self) -> None:
+        if _turns.inside:  # a package may have been imported within the outer block
+            _turns.inside[-1].catch_up()
         self._outer.append({})
         _turns.inside.append(self)
         self.catch_up()
@@ -285,11 +271,6 @@ class TurnLock:
         """A ticket for each thread that waits, in order."""
         self.inside: list[PrivateRandom] = []
         """Whose draws are in place, the innermost last."""
-
-    @property
-    def are_spare(self) -> bool:
-        """Whether what draws here need not find its states as it left them."""
-        return bool(self.inside) and self.inside[-1].spare
 
     @property
     def is_mine(self) -> bool:
@@ -638,6 +619,9 @@ def _stepwise(run: Coroutine[Any, Any, T], own: PrivateRandom) -> Generator[Any,
 
 ELEMENT_SEED: ContextVar[int | None] = ContextVar("rolecall_element_seed", default=None)
 """The seed of the element that is being built, for models that its factory constructs without one."""
+
+DRAW_KEY: ContextVar[tuple[int, ...]] = ContextVar("rolecall_draw_key", default=())
+"""Distinguishes the random numbers of trainings with the same seed and steps; it does not change their batch order."""
 
 
 @contextmanager

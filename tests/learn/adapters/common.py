@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 from pathlib import Path
 
@@ -45,6 +46,31 @@ def check_seeds(model):
     first, again, other = (run(fedavg, model, how={"seed": seed}, rounds=1, lr=1e-9).final for seed in (1, 1, 2))
     assert first.digest() == again.digest()
     assert first.distance(other) > 0.1
+
+
+def check_augmentation(model):
+    from torch.utils.data import Dataset  # the other checks also run without torch
+
+    class Augmented(Dataset):
+        """Items whose noise comes from the global generators."""
+
+        def __init__(self):
+            self.noise = []
+
+        def __len__(self):
+            return len(X)
+
+        def __getitem__(self, index):
+            self.noise.append(noise := random.random() + np.random.rand())
+            return X[index] + np.float32(noise), CLASSES.y[index]
+
+    data = Augmented()
+    first, again = (run(fedavg, model, data, how={"engine": engine}) for engine in ("local", "sim"))
+    assert (first.digest, first.last("loss")) == (again.digest, again.last("loss"))
+    data.noise.clear()
+    for seed in 1, 2:
+        model.fit(model.parameters(), data, batch_size=8, seed=seed)
+    assert len(set(data.noise)) >= 2 * len(data)
 
 
 def run_manual(page):

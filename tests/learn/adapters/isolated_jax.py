@@ -21,6 +21,7 @@ from tests.learn.adapters.common import (
     TARGETS,
     X,
     assert_close,
+    check_augmentation,
     check_engines,
     check_resume,
     check_seeds,
@@ -94,6 +95,10 @@ def test_undeclared_state_is_refused():
 def test_initial_weights_follow_the_seed():
     check_seeds(make)
     check_seeds(make())
+
+
+def test_augmentation_follows_the_seed():
+    check_augmentation(make())
 
 
 def test_resume(tmp_path):

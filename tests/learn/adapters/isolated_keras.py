@@ -22,6 +22,7 @@ from tests.learn.adapters.common import (
     TARGETS,
     X,
     assert_close,
+    check_augmentation,
     check_engines,
     check_resume,
     check_seeds,
@@ -118,6 +119,10 @@ def test_compare_keeps_the_models_rate(caplog):
 
 def test_initial_weights_follow_the_seed():
     check_seeds(make)
+
+
+def test_augmentation_follows_the_seed():
+    check_augmentation(KerasModel(make()))
 
 
 def test_resume(tmp_path):

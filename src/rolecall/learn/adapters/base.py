@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple, Self
 
@@ -13,7 +14,7 @@ import numpy as np
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.errors import CallerError
 from rolecall.core.notices import warn_once
-from rolecall.core.randomness import seed_for
+from rolecall.core.randomness import DRAW_KEY, PrivateRandom, seed_for
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
@@ -185,7 +186,8 @@ def _read_steps(data: Dataset, steps: Iterable[int], batch_size: int, seed: int)
         indices = _ORDER.nth(
             len(data), step=step, batch_size=batch_size, seed=seed, window=window, drop_last=bool(drop_last)
         )
-        yield SeededBatch(*read(indices), seed_for(seed, "step", step) % 2**31)
+        own = seed_for(seed, "step", step, *DRAW_KEY.get()) % 2**31
+        yield SeededBatch(*read(indices, own), own)
 
 
 def require_samples(data: Dataset) -> None:
@@ -199,16 +201,20 @@ def has_named_images(data: Dataset) -> bool:
     return isinstance(data, ArrayDataset) and data.name in _NAMED_IMAGES
 
 
-def open_arrays(data: Dataset) -> Callable[[Array], tuple[Array, Array]]:
-    """Return a function that gives copies of the samples and labels at some indices; only named images are scaled."""
+def open_arrays(data: Dataset) -> Callable[[Array, int], tuple[Array, Array]]:
+    """Return a function that gives copies of the samples and labels at some indices; only named images are scaled.
+
+    Its second argument seeds the dataset's transforms.
+    """
     require_samples(data := dataset_of(data))
     read = data.reader() if isinstance(data, ItemDataset) else lambda at: (data.x[at], data.y[at])
     return partial(_read_arrays, data, read)
 
 
-def _read_arrays(data: Dataset, read: Callable[[Array], tuple[Any, Any]], at: Array) -> tuple[Array, Array]:
+def _read_arrays(data: Dataset, read: Callable[[Array], tuple[Any, Any]], at: Array, seed: int) -> tuple[Array, Array]:
     stop_if_cancelled()
-    x, y = read(at)
+    with PrivateRandom(seed_for(seed, "items")).drawing(once=True) if isinstance(data, ItemDataset) else nullcontext():
+        x, y = read(at)
     if isinstance(x, Mapping | tuple):
         cure = "Concatenate them. Items of (sample, label, weight) are not supported"
         raise CallerError(f"A sample has several inputs, but this model takes one array. {cure}.")
@@ -224,7 +230,8 @@ def _read_arrays(data: Dataset, read: Callable[[Array], tuple[Any, Any]], at: Ar
 
 def read_test_batches(data: Dataset, size: int) -> Iterator[tuple[Array, Array]]:
     """Yield all samples and labels, at most `size` at a time."""
-    return read_in_order(data, open_arrays(data), size)
+    read = open_arrays(data)
+    return read_in_order(data, lambda at: read(at, int(at[0])), size)
 
 
 def pack_optimizer(arrays: Iterable[Any]) -> Tensors:

@@ -154,7 +154,7 @@ class SklearnModel(ModelAdapter):
         seed: int = 0,
     ) -> Update:
         """Train from `params`. The update's loss is measured after training."""
-        estimator, (x, y) = self.export(params), self._read(data)
+        estimator, (x, y) = self.export(params), self._read(data, seed)
         lr, own_size = self._choose_lr(lr), getattr(estimator, "batch_size", None)
         if own_size != "auto" and batch_size not in (own_size, DEFAULT_BATCH_SIZE):
             warn_once(f"SklearnModel: batch_size= has no effect, since {type(estimator).__name__} has its own batches.")
@@ -199,8 +199,8 @@ class SklearnModel(ModelAdapter):
         values[reported] = found
         return np.where(np.isin(self._classes, y), values, np.nan) if "recall_score" in repr(scorer) else values
 
-    def _read(self, data: Dataset) -> tuple[Array, Array]:
-        x, y = open_arrays(data)(np.arange(len(data)))
+    def _read(self, data: Dataset, seed: int = 0) -> tuple[Array, Array]:
+        x, y = open_arrays(data)(np.arange(len(data)), seed)
         x = x.reshape(len(x), -1).astype(np.float64)
         if x.shape[1] != self._inputs or y.size != len(y):
             found = f"{x.shape[1]} features and {y.size // len(y)} targets"

@@ -72,6 +72,8 @@ class ItemDataset:
 
     shared_classes: tuple[dict[str, int], bool] | None = None
     """Class numbers that all clients of the run must agree on, for data that each client has read itself."""
+    _seed = 0
+    """Seeds the transforms when `x` or `y` is read."""
 
     def __init__(
         self,
@@ -286,7 +288,7 @@ class ItemDataset:
 
     def _read(self, part: Literal["samples", "labels"]) -> Array:
         """Read all items for their samples or labels."""
-        with PrivateRandom(0).drawing(once=True):  # transforms leave the draws of others alone
+        with PrivateRandom(self._seed).drawing(once=True):  # transforms leave the draws of others alone
             read = partial(self._read_aligned, self.fetcher()) if self._collate and part == "labels" else self.reader()
             batches = read_in_order(self, read, _AT_ONCE)
             found = [batch[0 if part == "samples" else 1] for batch in batches]

@@ -12,6 +12,7 @@ import numpy.typing as npt
 from rolecall.core.elements import copies_only
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.notices import warn_once
+from rolecall.core.randomness import seed_for
 from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.access import reveal
@@ -66,7 +67,8 @@ def sample(data: AnyDataset, count: int, *, replace: bool = False, seed: int = 0
     if count < 0 or (count > len(data) and not replace) or (count and not len(data)):
         hint = "" if replace else " Draw fewer, or with replace=True."
         raise CallerError(f"sample: {count} of {len(data)} samples.{hint}")
-    return _at(data, np.random.default_rng(python_number(seed) % 2**64).choice(len(data), count, replace=replace))
+    seed = python_number(seed) % 2**64
+    return _at(data, np.random.default_rng(seed).choice(len(data), count, replace=replace), seed)
 
 
 @overload
@@ -143,9 +145,9 @@ def _batches(
     data: Dataset, size: int, order: Order, epochs: int | None, drop_last: bool, seed: int
 ) -> Iterator[ArrayDataset]:
     for epoch in count() if epochs is None else range(epochs):
-        for indices in _epoch(len(data), size, order, seed, epoch):
+        for number, indices in enumerate(_epoch(len(data), size, order, seed, epoch)):
             if len(indices) == size or not drop_last:
-                yield _at(data, indices)
+                yield _at(data, indices, seed, epoch, number)
 
 
 def _epoch(samples: int, size: int, order: Order, seed: int, epoch: int) -> list[Indices]:
@@ -166,6 +168,9 @@ def part_of(data: Dataset, indices: Indices) -> Any:
     return ArrayDataset(x, y, name=type(data).__name__)
 
 
-def _at(data: Dataset, indices: Indices) -> ArrayDataset:
+def _at(data: Dataset, indices: Indices, seed: int, *key: int) -> ArrayDataset:
+    """Return some samples as arrays; `seed` and `key` decide the random numbers of a dataset's transforms."""
     part = part_of(data, indices)
+    if isinstance(part, ItemDataset):
+        part._seed = seed_for(seed, "items", *key)
     return part if isinstance(part, ArrayDataset) else ArrayDataset(np.asarray(part.x), np.asarray(part.y))

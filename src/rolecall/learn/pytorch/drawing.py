@@ -21,6 +21,7 @@ from torch.utils.data import Dataset
 from rolecall.core.errors import CallerError
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import (
+    DRAW_KEY,
     GENERATORS,
     PrivateRandom,
     StrayDraw,
@@ -29,6 +30,7 @@ from rolecall.core.randomness import (
     find_watch_owner,
     must_wait,
     running_alone,
+    seed_for,
     unwatched,
 )
 from rolecall.learn.pytorch.internals import announce_default_generator, announce_settings, wrap_batch_reads
@@ -114,7 +116,7 @@ class DrawStream:
     def __init__(
         self, policy: DrawPolicy, seed: int, purpose: int, *, has_items: bool = False, on_cpu: bool = True
     ) -> None:
-        self._policy, self._key = policy, (seed, purpose)
+        self._policy, self._key = policy, (seed_for(seed, *key) if (key := DRAW_KEY.get()) else seed, purpose)
         self._mode, self._reason = policy.mode, policy.reason
         self.may_draw = self._mode not in ("none", "unlikely")
         self._unseeded: tuple[str, ...] = ()

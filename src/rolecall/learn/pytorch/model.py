@@ -549,6 +549,8 @@ class TorchModel:
                 minimization.start(keeps_modes=is_lightning_module(module))
             yield lent, Steering(module, minimization, control)
             lent.warn_of_counters(self._module, self._train)
+            if self._copies.generators:
+                self._copies.warn_of_used_generator(module)
         if isinstance(objective, ObjectiveCall):
             objective.is_applied = True
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import random
 import sys
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -11,7 +12,7 @@ from enum import Enum
 from itertools import chain
 from operator import is_
 from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
-from typing import Any, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
 import torch
@@ -72,6 +73,8 @@ class ModulePool:
         self._sealed = list[WorkingCopy]()
         self._entries = entries
         self._initial: weakref.ref[Tensors] | None = None
+        self.generators = _read_generators(module)
+        """The state of each generator that a layer holds, as every borrower finds it."""
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_idle": {}, "_sealed": [], "_initial": None}  # made again where they are needed
@@ -147,6 +150,15 @@ class ModulePool:
                 if reuse and lent.reset():
                     idle.append(lent)
 
+    def warn_of_used_generator(self, trained: nn.Module) -> None:
+        """Warn if a copy has drawn from one of its own generators."""
+        for name, state in _read_generators(trained).items():
+            if state != self.generators.get(name, state):
+                problem = f"training draws from its own generator {name!r}, which has the same state in each round"
+                cure = "For new numbers, use the global generator, which the run seeds"
+                warn_once(f"{type(trained).__name__}: {problem}. {cure}.")
+                return
+
     def _may_seal(self, values: Tensors, device: torch.device) -> bool:
         return self.frozen.has_only_changing and device == CPU and values.nbytes <= SEALED_BYTES
 
@@ -172,6 +184,24 @@ class ModulePool:
         """Lend a copy of the module whose changes have no effect on any other."""
         with exclusive(device), self.frozen.watch(self._module, device, is_trial=True) as (module, _):
             yield module
+
+
+_GENERATOR_STATES: Final[dict[type, Callable[[Any], object]]] = {
+    torch.Generator: lambda each: each.get_state().numpy().tobytes(),
+    np.random.Generator: lambda each: repr(each.bit_generator.state),
+    np.random.RandomState: lambda each: repr(each.get_state()),
+    random.Random: random.Random.getstate,
+}
+
+
+def _read_generators(module: nn.Module) -> dict[str, object]:
+    """Return the state of each random generator that is an attribute of a layer."""
+    return {
+        f"{prefix}.{name}".lstrip("."): read(value)
+        for prefix, layer in module.named_modules()
+        for name, value in vars(layer).items()
+        if (read := _GENERATOR_STATES.get(type(value))) is not None
+    }
 
 
 @contextmanager

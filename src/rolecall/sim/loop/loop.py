@@ -334,7 +334,7 @@ def virtual_loop() -> VirtualLoop | None:
 
 def _run(main: Callable[[], Coroutine[Any, Any, T]], seed: int, order: str, threads: Threads, instant_steps: int) -> T:
     loop = VirtualLoop(seed, order=order, threads=threads, instant_steps=instant_steps)
-    with PrivateRandom(seed, spare=True).drawing(), _without_automatic_collection():
+    with PrivateRandom(seed).drawing(), _without_automatic_collection():
         try:
             context = copy_context()
             context.run(set_library)
