@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import subprocess
+import sys
 
 import anyio
 import numpy as np
@@ -14,7 +16,8 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import fedavg, selsync
 from rolecall.architectures.base import ClientSelector
-from rolecall.learn import ArrayDataset, Objective, SklearnModel, TorchModel, batches, sample
+from rolecall.core.notices import forget_warnings
+from rolecall.learn import ArrayDataset, Objective, SklearnModel, TorchModel, batches, dataset_of, sample
 from tests.learn.adapters.common import check_augmentation
 
 X = np.random.default_rng(0).standard_normal((128, 4), dtype=np.float32)
@@ -68,6 +71,29 @@ def test_a_simulated_setup_has_its_own_numbers_also_after_it_has_waited():
     assert {each.role: each.values for each in sim} == {each.role: each.values for each in local}
 
 
+LATE_IMPORT = """
+import sys
+import rolecall as rc
+
+class Drawer(rc.Role):
+    async def setup(self):
+        assert "torch" not in sys.modules
+        import torch
+
+    async def main(self):
+        torch = sys.modules["torch"]
+        self.log(same=int(torch.rand(()) == torch.rand((), generator=torch.Generator().manual_seed(7))))
+
+app = rc.App(name="draws", nodes={"n": rc.NodeSpec()}, roles={"n": {"drawer": rc.RoleSpec(Drawer)}})
+assert rc.run_sync(app, engine="sim", seed=7).last("same")
+"""
+
+
+@pytest.mark.integration
+def test_a_simulation_seeds_torch_if_a_setup_imports_it():
+    subprocess.run([sys.executable, "-c", LATE_IMPORT], check=True, timeout=100)
+
+
 def test_batches_of_items_are_augmented_anew_by_the_seed():
     def read(seed):
         return np.stack([batch.x for batch in batches(Noisy(), 8, epochs=2, seed=seed)])
@@ -75,6 +101,28 @@ def test_batches_of_items_are_augmented_anew_by_the_seed():
     assert np.array_equal(read(1), read(1))
     assert len(np.unique([read(1)[..., 0], read(2)[..., 0]])) == 64
     assert len(np.unique([sample(Noisy(), 8, seed=seed).x[:, 0] for seed in (1, 1, 2)])) == 16
+
+
+def sort_and_pad(rows):
+    samples, labels = zip(*sorted(rows, key=lambda row: -len(row[0])), strict=True)
+    return nn.utils.rnn.pad_sequence(list(samples), batch_first=True), torch.tensor(labels)
+
+
+SEQUENCES = [(torch.full((label + 1,), float(label)), label) for label in range(8)]
+
+
+def test_batches_keep_their_labels_if_a_collate_function_sorts():
+    loader = torch.utils.data.DataLoader(SEQUENCES, 4, collate_fn=sort_and_pad)
+    for batch in (*batches(loader, 4, seed=1), sample(loader, 6, seed=1)):
+        assert batch.x[:, 0].tolist() == batch.y.tolist()
+
+
+@pytest.mark.parametrize("is_sorted", [False, True])
+def test_samples_in_another_order_than_their_labels_get_a_warning(is_sorted, caplog):
+    forget_warnings()
+    data = dataset_of(torch.utils.data.DataLoader(SEQUENCES[:: -1 if is_sorted else 1], 4, collate_fn=sort_and_pad))
+    assert np.array_equal(data.x[:, 0], data.y) == is_sorted
+    assert ("`x` does not match `y`" in caplog.text) != is_sorted
 
 
 def test_scikit_learn_reads_augmented_items_by_the_seed():
@@ -104,10 +152,20 @@ def train(net, loader, context):
         optimizer.step()
 
 
+def note_seed(net, loader, context):
+    train(net, loader, context)
+    drawn[-1] = context.seed
+
+
 @pytest.mark.parametrize(
     ("model", "options"),
-    [(Drawing, {}), (make_linear, {"objective": GradientNoise()}), (TorchModel(make_linear, train=train), {})],
-    ids=["module", "objective", "train"],
+    [
+        (Drawing, {}),
+        (make_linear, {"objective": GradientNoise()}),
+        (TorchModel(make_linear, train=train), {}),
+        (TorchModel(make_linear, train=note_seed), {}),
+    ],
+    ids=["module", "objective", "train", "seed"],
 )
 def test_selsync_draws_anew_in_each_chunk(model, options):
     app = selsync.app(model, DATA, test=DATA, clients=4, rounds=12, batch_size=16, **options)
@@ -132,6 +190,11 @@ class OwnNoise(nn.Linear):
         (np.random.RandomState(1), lambda own: own.rand(), True),
         (random.Random(1), lambda own: own.random(), True),
         (np.random.default_rng(1), lambda own: 0, False),
+        (
+            torch.Generator(),
+            lambda own: torch.rand((), generator=own.manual_seed(int(torch.randint(2**31, ())))),
+            False,
+        ),
     ],
 )
 def test_a_module_that_trains_with_its_own_generator_gets_a_warning(generator, draw, is_used, caplog):

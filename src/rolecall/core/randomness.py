@@ -226,8 +226,6 @@ class PrivateRandom:
         return await _stepwise(function(), self)
 
     def _enter(self) -> None:
-        if _turns.inside:  # a package may have been imported within the outer block
-            _turns.inside[-1].catch_up()
         self._outer.append({})
         _turns.inside.append(self)
         self.catch_up()
@@ -254,6 +252,8 @@ class PrivateRandom:
                 generator.set(outer[name])
             else:
                 generator.renew()
+        if _turns.inside:  # a package may have been imported since the outer block began
+            _turns.inside[-1].catch_up()
 
 
 class TurnLock:
@@ -622,6 +622,11 @@ ELEMENT_SEED: ContextVar[int | None] = ContextVar("rolecall_element_seed", defau
 
 DRAW_KEY: ContextVar[tuple[int, ...]] = ContextVar("rolecall_draw_key", default=())
 """Distinguishes the random numbers of trainings with the same seed and steps; it does not change their batch order."""
+
+
+def apply_draw_key(seed: int) -> int:
+    """Return the seed of a training's random numbers, other than its batch order."""
+    return seed_for(seed, *key) if (key := DRAW_KEY.get()) else seed
 
 
 @contextmanager

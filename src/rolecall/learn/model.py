@@ -27,7 +27,7 @@ import numpy as np
 from rolecall.core.context import HERE, Batchable, Computation, stop_if_cancelled
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
-from rolecall.core.randomness import ShortSeed, is_packaged
+from rolecall.core.randomness import ShortSeed, apply_draw_key, is_packaged
 from rolecall.core.scalars import python_number
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors, join_lazily, order_like
@@ -172,7 +172,7 @@ class TrainingContext(_TrainingSettings):
         cls, data: Dataset, batch_size: int | None, device: torch.device, round: int, epochs: int, lr: float, seed: int
     ) -> TrainingContext:
         """Return the context on this node."""
-        size, short = resolve_batch_size(data, batch_size), python_number(seed) % 2**32
+        size, short = resolve_batch_size(data, batch_size), apply_draw_key(python_number(seed)) % 2**32
         return cls(round, epochs, size, lr, short, device, HERE.get() or "")
 
 

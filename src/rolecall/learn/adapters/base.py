@@ -14,7 +14,7 @@ import numpy as np
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.errors import CallerError
 from rolecall.core.notices import warn_once
-from rolecall.core.randomness import DRAW_KEY, PrivateRandom, seed_for
+from rolecall.core.randomness import PrivateRandom, apply_draw_key, seed_for
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
@@ -186,7 +186,7 @@ def _read_steps(data: Dataset, steps: Iterable[int], batch_size: int, seed: int)
         indices = _ORDER.nth(
             len(data), step=step, batch_size=batch_size, seed=seed, window=window, drop_last=bool(drop_last)
         )
-        own = seed_for(seed, "step", step, *DRAW_KEY.get()) % 2**31
+        own = seed_for(apply_draw_key(seed), "step", step) % 2**31
         yield SeededBatch(*read(indices, own), own)
 
 

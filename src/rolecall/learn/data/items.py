@@ -72,8 +72,6 @@ class ItemDataset:
 
     shared_classes: tuple[dict[str, int], bool] | None = None
     """Class numbers that all clients of the run must agree on, for data that each client has read itself."""
-    _seed = 0
-    """Seeds the transforms when `x` or `y` is read."""
 
     def __init__(
         self,
@@ -286,12 +284,32 @@ class ItemDataset:
         found.flags.writeable = False
         return found
 
+    def _read_pairs(self, seed: int) -> tuple[Array, Array]:
+        """Return all samples and the labels that were collated with them; `seed` seeds the transforms."""
+        with PrivateRandom(seed).drawing(once=True):
+            samples, labels = zip(*read_in_order(self, self.reader(), _AT_ONCE), strict=True)
+        has_labels = all(hasattr(values, "numpy") for values in labels)
+        return self._join(samples, "samples"), self._join(labels, "labels") if has_labels else self._known_labels
+
     def _read(self, part: Literal["samples", "labels"]) -> Array:
         """Read all items for their samples or labels."""
-        with PrivateRandom(self._seed).drawing(once=True):  # transforms leave the draws of others alone
+        with PrivateRandom(0).drawing(once=True):  # transforms leave the draws of others alone
             read = partial(self._read_aligned, self.fetcher()) if self._collate and part == "labels" else self.reader()
             batches = read_in_order(self, read, _AT_ONCE)
-            found = [batch[0 if part == "samples" else 1] for batch in batches]
+            if part == "labels":
+                return self._join([labels for _, labels in batches], part)
+            samples, labels = zip(*batches, strict=True)
+        if self._collate:
+            self._warn_of_other_labels(labels)
+        return self._join(samples, part)
+
+    def _warn_of_other_labels(self, collated: Sequence[Any]) -> None:
+        with suppress(CallerError, TypeError, ValueError):  # labels may be text, ragged or absent
+            if not np.array_equal(self._join(collated, "labels"), self._known_labels, equal_nan=True):
+                problem = "its collate function sorts, mixes or drops items, so `x` does not match `y`"
+                warn_once(f"dataset {self.name!r}: {problem}. Read both with rolecall.learn.batches.")
+
+    def _join(self, found: Sequence[Any], part: str) -> Array:
         if not all(hasattr(values, "numpy") for values in found):
             problem = f"dataset {self.name!r}: its {part} are not one array"
             other = ", or name a partition's column: 'dirichlet(0.5, label=topic)'" if part == "labels" else ""

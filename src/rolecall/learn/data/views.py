@@ -61,7 +61,7 @@ def mapped(
 def sample(data: AnyDataset, count: int, *, replace: bool = False, seed: int = 0) -> ArrayDataset:
     """Return `count` random samples, without replacement unless `replace` is set.
 
-    Raises `CallerError` if there are too few samples.
+    `seed` also decides a dataset's random transforms. Raises `CallerError` if there are too few samples.
     """
     data = dataset_of(data)
     if count < 0 or (count > len(data) and not replace) or (count and not len(data)):
@@ -110,8 +110,8 @@ def batches(
     """Yield batches of `size` samples for `epochs` epochs, or endlessly if that is None.
 
     `order` is `shuffled` (again in each epoch, as in `fit`), `sequential`, or `replacement` (each batch is drawn from
-    all samples). `drop_last` drops an epoch's last batch if it is smaller. Raises `CallerError` if `size` is below 1 or
-    no batch would be yielded.
+    all samples). `drop_last` drops an epoch's last batch if it is smaller. `seed` decides the order and a dataset's
+    random transforms. Raises `CallerError` if `size` is below 1 or no batch would be yielded.
     """
     data = dataset_of(data)
     if order not in _ORDERS:
@@ -172,5 +172,5 @@ def _at(data: Dataset, indices: Indices, seed: int, *key: int) -> ArrayDataset:
     """Return some samples as arrays; `seed` and `key` decide the random numbers of a dataset's transforms."""
     part = part_of(data, indices)
     if isinstance(part, ItemDataset):
-        part._seed = seed_for(seed, "items", *key)
+        return ArrayDataset(*part._read_pairs(seed_for(seed, "items", *key)))
     return part if isinstance(part, ArrayDataset) else ArrayDataset(np.asarray(part.x), np.asarray(part.y))

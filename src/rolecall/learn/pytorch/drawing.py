@@ -21,16 +21,15 @@ from torch.utils.data import Dataset
 from rolecall.core.errors import CallerError
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import (
-    DRAW_KEY,
     GENERATORS,
     PrivateRandom,
     StrayDraw,
     Watch,
     after_job,
+    apply_draw_key,
     find_watch_owner,
     must_wait,
     running_alone,
-    seed_for,
     unwatched,
 )
 from rolecall.learn.pytorch.internals import announce_default_generator, announce_settings, wrap_batch_reads
@@ -116,7 +115,7 @@ class DrawStream:
     def __init__(
         self, policy: DrawPolicy, seed: int, purpose: int, *, has_items: bool = False, on_cpu: bool = True
     ) -> None:
-        self._policy, self._key = policy, (seed_for(seed, *key) if (key := DRAW_KEY.get()) else seed, purpose)
+        self._policy, self._key = policy, (apply_draw_key(seed), purpose)
         self._mode, self._reason = policy.mode, policy.reason
         self.may_draw = self._mode not in ("none", "unlikely")
         self._unseeded: tuple[str, ...] = ()

@@ -23,7 +23,7 @@ from torch.utils.data import Dataset as TorchData
 from rolecall.core.caching import per_run
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.notices import warn_once
-from rolecall.core.randomness import lend
+from rolecall.core.randomness import apply_draw_key, lend
 from rolecall.core.scalars import python_number
 from rolecall.learn.data.dataset import Dataset, Indices, to_numpy
 from rolecall.learn.data.hugging import is_hugging
@@ -70,7 +70,7 @@ def make_loader(
     sampler = EpochSampler(batches)
     *full, last = sampler.sizes
     options["drop_last"] = options.get("drop_last", False) and last == batch_size
-    generator = torch.Generator().manual_seed(python_number(seed) % 2**63)
+    generator = torch.Generator().manual_seed(apply_draw_key(python_number(seed)) % 2**63)
     kind = _ArrayLoader if isinstance(dataset, ArraySamples) else DataLoader
     loader = kind(dataset, batch_size, sampler=sampler, generator=generator, **options)
     if last > batch_size or any(size != batch_size for size in full):

@@ -74,7 +74,7 @@ class ModulePool:
         self._entries = entries
         self._initial: weakref.ref[Tensors] | None = None
         self.generators = _read_generators(module)
-        """The state of each generator that a layer holds, as every borrower finds it."""
+        """The seed and state of each generator that a layer holds, as every borrower finds it."""
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "_idle": {}, "_sealed": [], "_initial": None}  # made again where they are needed
@@ -151,11 +151,12 @@ class ModulePool:
                     idle.append(lent)
 
     def warn_of_used_generator(self, trained: nn.Module) -> None:
-        """Warn if a copy has drawn from one of its own generators."""
-        for name, state in _read_generators(trained).items():
-            if state != self.generators.get(name, state):
-                problem = f"training draws from its own generator {name!r}, which has the same state in each round"
-                cure = "For new numbers, use the global generator, which the run seeds"
+        """Warn if a copy has drawn from one of its own generators, unless it is known to have seeded it."""
+        for name, (seed, state) in _read_generators(trained).items():
+            first_seed, first_state = self.generators.get(name, (seed, state))
+            if seed == first_seed and state != first_state:
+                problem = f"training draws from its own generator {name!r}, which begins each round in the same state"
+                cure = "For new numbers, seed it in each round, or use the global generator, which the run seeds"
                 warn_once(f"{type(trained).__name__}: {problem}. {cure}.")
                 return
 
@@ -194,10 +195,10 @@ _GENERATOR_STATES: Final[dict[type, Callable[[Any], object]]] = {
 }
 
 
-def _read_generators(module: nn.Module) -> dict[str, object]:
-    """Return the state of each random generator that is an attribute of a layer."""
+def _read_generators(module: nn.Module) -> dict[str, tuple[int | None, object]]:
+    """Return the seed, which only torch keeps, and the state of each generator that is an attribute of a layer."""
     return {
-        f"{prefix}.{name}".lstrip("."): read(value)
+        f"{prefix}.{name}".lstrip("."): (value.initial_seed() if type(value) is torch.Generator else None, read(value))
         for prefix, layer in module.named_modules()
         for name, value in vars(layer).items()
         if (read := _GENERATOR_STATES.get(type(value))) is not None
