@@ -209,3 +209,13 @@ def test_attributes_of_a_subclass_are_not_taken_for_elements(module, own):
 def test_an_override_cannot_drop_a_transform_or_a_rule(trainer, options):
     with pytest.raises((ApplicationFailed, ConfigError), match="bypasses"):
         run(build(dpsgd, topology="ring", trainer=trainer, **options))
+
+
+@pytest.mark.parametrize("module", [dpsgd, gossip, easgd])
+@pytest.mark.parametrize(("given", "other"), [("sharing", "upload"), ("upload", "sharing")])
+def test_a_codec_is_switched_off_only_by_the_name_that_gave_it(module, given, other):
+    app = build(module, rounds=4, **{given: "half"})
+    with pytest.raises(ConfigError, match=other):
+        rc.expand(app, [f"{other}=null"])
+    plain, on = (rc.run_sync(each, engine="sim").digest for each in (build(module, rounds=4), app))
+    assert rc.run_sync(app, engine="sim", overrides=[f"{given}=null"]).digest == plain != on

@@ -278,6 +278,7 @@ def sharing_elements(build: Build, **guarantees: bool) -> dict[str, rc.ElementSp
     check_method(method, build.name, **guarantees)
     secure = make_secure(build.get("secure"))
     check_combination(peer_rule=build.get("rule"), transforms=build["transforms"], sharing=method, secure=secure)
-    given = build.refer(*(name for name in ("sharing", "upload") if name in build.defaults))
-    options = {"given": given.pop("sharing"), **given}
+    names = [name for name in ("sharing", "upload") if name in build.defaults]
+    given = build.refer(*([name for name in names if build[name] is not None] or names))  # the other cannot undo it
+    options = {"given": given.pop("sharing", None), **given}
     return {"sharing_method": rc.ElementSpec(factory=make_optional_sharing, options=options)}
