@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import dis
 import gc
 import logging
 from collections.abc import Callable, Mapping, Sized
+from inspect import isfunction
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import torch
@@ -29,6 +32,7 @@ else:
     Function = Callable[..., Any]
 
 _COUNTS: Final = ("samples", "num_examples")
+_BESIDE_LR: Final = ("round", "epochs", "batch_size", "seed", "device", "client", "state")
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +59,19 @@ def checked_function(option: str, function: Any, beside: Mapping[str, bool]) -> 
         problem = f"{idle}= has no effect beside {option}=, which replaces the built-in loop"
         raise ConfigError("TorchModel", problem, hint=f"Remove {idle}=, and implement it in the function")
     return cast(Function, function)
+
+
+def never_reads_lr(function: object) -> bool:
+    """Return whether a function certainly ignores `context.lr`: all it does with its context is read other fields."""
+    if not isfunction(function) or (code := function.__code__).co_argcount < 3 or {"locals", "vars"} & {*code.co_names}:
+        return False
+    context = code.co_varnames[2]
+    for step, following in pairwise(dis.get_instructions(code)):
+        names = step.argval if isinstance(step.argval, tuple) else (step.argval,)  # Python 3.13 loads two at once
+        reads_other = following.opname == "LOAD_ATTR" and following.argval in _BESIDE_LR
+        if context in (names[:-1] if reads_other else names):
+            return False
+    return True
 
 
 def measured_by(

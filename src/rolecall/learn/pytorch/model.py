@@ -734,6 +734,13 @@ class TorchModel:
         return ignores_rate(self._optimizer, [*self._module.parameters()])
 
     @property
+    def _train_ignores_lr(self) -> bool:
+        """Whether the user's `train` function certainly does not read `context.lr`."""
+        from rolecall.learn.pytorch.functions import never_reads_lr
+
+        return never_reads_lr(self._train)
+
+    @property
     def _frozen_norms(self) -> list[str]:
         """The normalization layers that were given frozen and in evaluation mode, and whose statistics are sent."""
         from rolecall.learn.pytorch.internals import find_state_prefix
