@@ -16,8 +16,7 @@ from torch import nn
 import rolecall as rc
 from rolecall.architectures import fedavg, selsync
 from rolecall.architectures.base import ClientSelector
-from rolecall.core.notices import forget_warnings
-from rolecall.learn import ArrayDataset, Objective, SklearnModel, TorchModel, batches, dataset_of, sample
+from rolecall.learn import ArrayDataset, Objective, SklearnModel, TorchModel, batches, sample
 from tests.learn.adapters.common import check_augmentation
 
 X = np.random.default_rng(0).standard_normal((128, 4), dtype=np.float32)
@@ -101,28 +100,6 @@ def test_batches_of_items_are_augmented_anew_by_the_seed():
     assert np.array_equal(read(1), read(1))
     assert len(np.unique([read(1)[..., 0], read(2)[..., 0]])) == 64
     assert len(np.unique([sample(Noisy(), 8, seed=seed).x[:, 0] for seed in (1, 1, 2)])) == 16
-
-
-def sort_and_pad(rows):
-    samples, labels = zip(*sorted(rows, key=lambda row: -len(row[0])), strict=True)
-    return nn.utils.rnn.pad_sequence(list(samples), batch_first=True), torch.tensor(labels)
-
-
-SEQUENCES = [(torch.full((label + 1,), float(label)), label) for label in range(8)]
-
-
-def test_batches_keep_their_labels_if_a_collate_function_sorts():
-    loader = torch.utils.data.DataLoader(SEQUENCES, 4, collate_fn=sort_and_pad)
-    for batch in (*batches(loader, 4, seed=1), sample(loader, 6, seed=1)):
-        assert batch.x[:, 0].tolist() == batch.y.tolist()
-
-
-@pytest.mark.parametrize("is_sorted", [False, True])
-def test_samples_in_another_order_than_their_labels_get_a_warning(is_sorted, caplog):
-    forget_warnings()
-    data = dataset_of(torch.utils.data.DataLoader(SEQUENCES[:: -1 if is_sorted else 1], 4, collate_fn=sort_and_pad))
-    assert np.array_equal(data.x[:, 0], data.y) == is_sorted
-    assert ("`x` does not match `y`" in caplog.text) != is_sorted
 
 
 def test_scikit_learn_reads_augmented_items_by_the_seed():

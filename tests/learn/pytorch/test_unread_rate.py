@@ -8,6 +8,7 @@ import pytest
 from torch import nn
 
 from rolecall.architectures import fedavg
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import TorchModel
 
 
@@ -35,6 +36,7 @@ def enclose(net, loader, context):
         (lambda net, loader, context: loop(context[3]), False),
         (lambda net, loader, context: loop(context._asdict()), False),
         (lambda net, loader, context: loop(locals()), False),
+        (lambda net, loader, context: loop(eval("context.lr")), False),
         (unpack, False),
         (enclose, False),
         (loop, False),
@@ -42,6 +44,7 @@ def enclose(net, loader, context):
     ],
 )
 def test_a_rate_that_train_never_reads_gets_a_warning(train, is_ignored, caplog):
+    forget_warnings()
     model = TorchModel(nn.Linear(64, 10), train=train)
     fedavg.app(model, "digits")
     assert not caplog.text

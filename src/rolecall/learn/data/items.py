@@ -288,8 +288,11 @@ class ItemDataset:
         """Return all samples and the labels that were collated with them; `seed` seeds the transforms."""
         with PrivateRandom(seed).drawing(once=True):
             samples, labels = zip(*read_in_order(self, self.reader(), _AT_ONCE), strict=True)
-        has_labels = all(hasattr(values, "numpy") for values in labels)
-        return self._join(samples, "samples"), self._join(labels, "labels") if has_labels else self._known_labels
+        x, y = self._join(samples, "samples"), _join_labels(labels)
+        if y is None and self._collate and labels[0] is not None:
+            problem = "its collate function does not make one array of the labels, so its stored labels are used"
+            warn_once(f"dataset {self.name!r}: {problem}. If the function reorders items, return a tensor of labels.")
+        return x, self._known_labels if y is None else y
 
     def _read(self, part: Literal["samples", "labels"]) -> Array:
         """Read all items for their samples or labels."""
@@ -299,14 +302,14 @@ class ItemDataset:
             if part == "labels":
                 return self._join([labels for _, labels in batches], part)
             samples, labels = zip(*batches, strict=True)
-        if self._collate:
+        if self._collate and len(self) > 1:
             self._warn_of_other_labels(labels)
         return self._join(samples, part)
 
     def _warn_of_other_labels(self, collated: Sequence[Any]) -> None:
         with suppress(CallerError, TypeError, ValueError):  # labels may be text, ragged or absent
-            if not np.array_equal(self._join(collated, "labels"), self._known_labels, equal_nan=True):
-                problem = "its collate function sorts, mixes or drops items, so `x` does not match `y`"
+            if (y := _join_labels(collated)) is not None and not np.array_equal(y, self._known_labels, equal_nan=True):
+                problem = "its collate function sorts or changes items, so `x` may not match `y`"
                 warn_once(f"dataset {self.name!r}: {problem}. Read both with rolecall.learn.batches.")
 
     def _join(self, found: Sequence[Any], part: str) -> Array:
@@ -331,6 +334,15 @@ class ItemDataset:
             if any(each is not None for each in singles):
                 labels = torch.stack([labels[0] if each is None else each for each in singles])
         return None, labels
+
+
+def _join_labels(batches: Sequence[Any]) -> Array | None:
+    """Return the labels of batches as one array; None for lists of arrays, which torch collates by columns."""
+    for labels in batches:
+        is_flat = isinstance(labels, list | tuple) and all(getattr(each, "ndim", None) == 0 for each in labels)
+        if not (is_flat or hasattr(labels, "ndim")):
+            return None
+    return np.concatenate([to_numpy(labels) for labels in batches])
 
 
 class _Column(NDArrayOperatorsMixin):

@@ -36,8 +36,8 @@ def mapped(
     Its `held_out` is mapped too. Raises `CallerError` if a function changes the number of samples.
     """
     data = dataset_of(data)
-    new_x = to_numpy(data.x) if x is None else x(to_numpy(data.x))
-    new_y = to_numpy(data.y) if y is None else y(to_numpy(data.y))
+    old_x, old_y = data._read_pairs(0) if isinstance(data, ItemDataset) else (to_numpy(data.x), to_numpy(data.y))
+    new_x, new_y = old_x if x is None else x(old_x), old_y if y is None else y(old_y)
     if len(new_x) != len(data) or len(new_y) != len(data):
         raise CallerError(
             f"mapped: {len(data)} samples became {len(new_x)}, and {len(new_y)} labels. Keep their number."

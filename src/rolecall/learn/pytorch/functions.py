@@ -33,6 +33,7 @@ else:
 
 _COUNTS: Final = ("samples", "num_examples")
 _BESIDE_LR: Final = ("round", "epochs", "batch_size", "seed", "device", "client", "state")
+_INDIRECT: Final = frozenset({"locals", "vars", "eval", "exec"})
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +64,7 @@ def checked_function(option: str, function: Any, beside: Mapping[str, bool]) -> 
 
 def never_reads_lr(function: object) -> bool:
     """Return whether a function certainly ignores `context.lr`: all it does with its context is read other fields."""
-    if not isfunction(function) or (code := function.__code__).co_argcount < 3 or {"locals", "vars"} & {*code.co_names}:
+    if not isfunction(function) or (code := function.__code__).co_argcount < 3 or _INDIRECT & {*code.co_names}:
         return False
     context = code.co_varnames[2]
     for step, following in pairwise(dis.get_instructions(code)):

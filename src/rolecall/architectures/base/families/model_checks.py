@@ -58,7 +58,7 @@ def adapt_to_model(build: Build) -> None:
     if "lr" in build.given and getattr(build.model, "_ignores_lr", False) is True:  # the model may be a class
         warn_of_no_effect(build.name, "lr=", "the model's optimizer= sets its own rate", "Use `lr` in that function")
     if "lr" in build.given and getattr(build.model, "_train_ignores_lr", False) is True:
-        warn_of_no_effect(build.name, "lr=", "the model's train= never reads `context.lr`", "Use it in that function")
+        warn_once("TorchModel: train= never reads `context.lr`, so it trains at its own rate and not at the run's lr.")
 
 
 def warn_of_unused_for_run(model: object) -> None:
