@@ -97,10 +97,6 @@ def test_initial_weights_follow_the_seed():
     check_seeds(make())
 
 
-def test_augmentation_follows_the_seed():
-    check_augmentation(make())
-
-
 def test_resume(tmp_path):
     check_resume(make(), tmp_path, keep_optimizer=True)
 
@@ -176,6 +172,10 @@ def test_training_loss_is_that_of_the_last_epoch():
     model = JaxModel(np.zeros(1, np.float32), sum_of_weights)
     update = model.fit(model.parameters(), TARGETS, epochs=3, batch_size=32, lr=1.0)
     assert update.loss == pytest.approx((-4 * 32 - 5 * 16) / 48)
+
+
+def test_augmentation_follows_the_seed():
+    check_augmentation(make())  # imports torch, so it must follow test_manual_runs_without_torch
 
 
 def test_several_targets_are_refused():
