@@ -288,11 +288,23 @@ class ItemDataset:
         """Return all samples and the labels that were collated with them; `seed` seeds the transforms."""
         with PrivateRandom(seed).drawing(once=True):
             samples, labels = zip(*read_in_order(self, self.reader(), _AT_ONCE), strict=True)
-        x, y = self._join(samples, "samples"), _join_labels(labels)
-        if y is None and self._collate and labels[0] is not None:
-            problem = "its collate function does not make one array of the labels, so its stored labels are used"
-            warn_once(f"dataset {self.name!r}: {problem}. If the function reorders items, return a tensor of labels.")
-        return x, self._known_labels if y is None else y
+        x = self._join(samples, "samples")
+        return x, self._match_labels(labels, len(x))
+
+    def _match_labels(self, collated: Sequence[Any], count: int) -> Array:
+        """Return the labels of `count` collated samples, in their order."""
+        with suppress(TypeError, ValueError):  # labels may be sparse, ragged or absent
+            if (y := _join_labels(collated)) is not None:
+                if len(y) == count and hasattr(collated[0], "numpy"):
+                    return y
+                known = self._known_labels  # `y` has the stored labels here, and views must agree with it
+                if sorted((y := y.reshape(known.shape)).tolist()) == sorted(known.tolist()):
+                    return y.astype(known.dtype)
+        known = self._known_labels
+        if self._collate and count > 1 and collated[0] is not None:
+            problem = "its collate function makes no tensor with one label per sample, so labels keep the items' order"
+            warn_once(f"dataset {self.name!r}: {problem}. If the function reorders items, return such a tensor.")
+        return known
 
     def _read(self, part: Literal["samples", "labels"]) -> Array:
         """Read all items for their samples or labels."""
@@ -302,13 +314,14 @@ class ItemDataset:
             if part == "labels":
                 return self._join([labels for _, labels in batches], part)
             samples, labels = zip(*batches, strict=True)
+        x = self._join(samples, part)
         if self._collate and len(self) > 1:
-            self._warn_of_other_labels(labels)
-        return self._join(samples, part)
+            self._warn_of_other_labels(labels, len(x))
+        return x
 
-    def _warn_of_other_labels(self, collated: Sequence[Any]) -> None:
+    def _warn_of_other_labels(self, collated: Sequence[Any], count: int) -> None:
         with suppress(CallerError, TypeError, ValueError):  # labels may be text, ragged or absent
-            if (y := _join_labels(collated)) is not None and not np.array_equal(y, self._known_labels, equal_nan=True):
+            if not np.array_equal(self._match_labels(collated, count), self._known_labels, equal_nan=True):
                 problem = "its collate function sorts or changes items, so `x` may not match `y`"
                 warn_once(f"dataset {self.name!r}: {problem}. Read both with rolecall.learn.batches.")
 
@@ -342,7 +355,7 @@ def _join_labels(batches: Sequence[Any]) -> Array | None:
         is_flat = isinstance(labels, list | tuple) and all(getattr(each, "ndim", None) == 0 for each in labels)
         if not (is_flat or hasattr(labels, "ndim")):
             return None
-    return np.concatenate([to_numpy(labels) for labels in batches])
+    return np.concatenate([np.atleast_1d(to_numpy(labels)) for labels in batches])
 
 
 class _Column(NDArrayOperatorsMixin):
