@@ -257,7 +257,7 @@ class ItemDataset:
     def column(self, part: _Part) -> Array:
         """Return all samples, all labels, or the labels for a partition."""
         if part == "samples":
-            return self._read(part)
+            return self._read_samples()
         if part == "labels":
             return self._known_labels
         if (stored := self.find_stored_labels()) is not None:
@@ -278,52 +278,51 @@ class ItemDataset:
         found = None
         if stored is not None and not is_exact:
             with suppress(CallerError, ValueError):  # the items' labels may be text, ragged or absent
-                found = self._read("labels")
+                found = self._read_labels()
         if found is None:
-            found = self._read("labels") if stored is None else stored[self._indices]
+            found = self._read_labels() if stored is None else stored[self._indices]
         found.flags.writeable = False
         return found
 
-    def _read_pairs(self, seed: int) -> tuple[Array, Array]:
-        """Return all samples and the labels that were collated with them; `seed` seeds the transforms."""
-        with PrivateRandom(seed).drawing(once=True):
+    def _read_collated(self, seed: int) -> tuple[Array, Sequence[Any]]:
+        """Return all samples, and the labels of each batch that was read; `seed` seeds the transforms."""
+        with PrivateRandom(seed).drawing(once=True):  # transforms leave the draws of others alone
             samples, labels = zip(*read_in_order(self, self.reader(), _AT_ONCE), strict=True)
-        x = self._join(samples, "samples")
-        return x, self._match_labels(labels, len(x))
+        return self._join(samples, "samples"), labels
+
+    def _read_pairs(self, seed: int) -> tuple[Array, Array]:
+        """Return all samples and their labels, in the order that a collate function gives them."""
+        x, collated = self._read_collated(seed)
+        return x, self._match_labels(collated, len(x))
+
+    def _read_samples(self) -> Array:
+        x, collated = self._read_collated(0)
+        if self._collate and len(self) > 1:
+            with suppress(CallerError, TypeError, ValueError):  # labels may be text, ragged or absent
+                if not np.array_equal(self._match_labels(collated, len(x)), self._known_labels, equal_nan=True):
+                    problem = "its collate function sorts or changes items, so `x` may not match `y`"
+                    warn_once(f"dataset {self.name!r}: {problem}. Read both with rolecall.learn.batches.")
+        return x
+
+    def _read_labels(self) -> Array:
+        with PrivateRandom(0).drawing(once=True):
+            read = partial(self._read_aligned, self.fetcher()) if self._collate else self.reader()
+            found = [labels for _, labels in read_in_order(self, read, _AT_ONCE)]
+        return self._join(found, "labels")
 
     def _match_labels(self, collated: Sequence[Any], count: int) -> Array:
         """Return the labels of `count` collated samples, in their order."""
-        with suppress(TypeError, ValueError):  # labels may be sparse, ragged or absent
-            if (y := _join_labels(collated)) is not None:
-                if len(y) == count and hasattr(collated[0], "numpy"):
-                    return y
-                known = self._known_labels  # `y` has the stored labels here, and views must agree with it
-                if sorted((y := y.reshape(known.shape)).tolist()) == sorted(known.tolist()):
-                    return y.astype(known.dtype)
-        known = self._known_labels
+        y = _join_labels(collated)
+        if y is not None and len(y) == count and hasattr(collated[0], "numpy"):
+            return y
+        known = self._known_labels  # views must have the dtype and shape of the dataset's `y`
+        with suppress(TypeError, ValueError):  # the collated labels may have another size, or no order
+            if y is not None and sorted((y := y.reshape(known.shape)).tolist()) == sorted(known.tolist()):
+                return y.astype(known.dtype)
         if self._collate and count > 1 and collated[0] is not None:
             problem = "its collate function makes no tensor with one label per sample, so labels keep the items' order"
             warn_once(f"dataset {self.name!r}: {problem}. If the function reorders items, return such a tensor.")
         return known
-
-    def _read(self, part: Literal["samples", "labels"]) -> Array:
-        """Read all items for their samples or labels."""
-        with PrivateRandom(0).drawing(once=True):  # transforms leave the draws of others alone
-            read = partial(self._read_aligned, self.fetcher()) if self._collate and part == "labels" else self.reader()
-            batches = read_in_order(self, read, _AT_ONCE)
-            if part == "labels":
-                return self._join([labels for _, labels in batches], part)
-            samples, labels = zip(*batches, strict=True)
-        x = self._join(samples, part)
-        if self._collate and len(self) > 1:
-            self._warn_of_other_labels(labels, len(x))
-        return x
-
-    def _warn_of_other_labels(self, collated: Sequence[Any], count: int) -> None:
-        with suppress(CallerError, TypeError, ValueError):  # labels may be text, ragged or absent
-            if not np.array_equal(self._match_labels(collated, count), self._known_labels, equal_nan=True):
-                problem = "its collate function sorts or changes items, so `x` may not match `y`"
-                warn_once(f"dataset {self.name!r}: {problem}. Read both with rolecall.learn.batches.")
 
     def _join(self, found: Sequence[Any], part: str) -> Array:
         if not all(hasattr(values, "numpy") for values in found):
@@ -350,12 +349,15 @@ class ItemDataset:
 
 
 def _join_labels(batches: Sequence[Any]) -> Array | None:
-    """Return the labels of batches as one array; None for lists of arrays, which torch collates by columns."""
+    """Return the labels of batches as one array, or None; also for lists of arrays, which torch collates by columns."""
     for labels in batches:
         is_flat = isinstance(labels, list | tuple) and all(getattr(each, "ndim", None) == 0 for each in labels)
         if not (is_flat or hasattr(labels, "ndim")):
             return None
-    return np.concatenate([np.atleast_1d(to_numpy(labels)) for labels in batches])
+    try:
+        return np.concatenate([np.atleast_1d(to_numpy(labels)) for labels in batches])
+    except (TypeError, ValueError):  # sparse or ragged
+        return None
 
 
 class _Column(NDArrayOperatorsMixin):
