@@ -5,11 +5,12 @@ from __future__ import annotations
 import dataclasses
 import operator
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from inspect import get_annotations, ismethod
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from rolecall.core.annotations import signature_of
+from rolecall.core.caching import unlocked_property
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.options import option
 from rolecall.core.tensors import Tensors
@@ -90,7 +91,7 @@ class ObjectiveContext:
     def state(self, values: dict[str, Any]) -> None:
         self._settings.state = values
 
-    @cached_property
+    @unlocked_property
     def received(self) -> nn.Module:
         """The model that training began with, frozen and in evaluation mode. It is created on first use."""
         return self._freeze({}, ())

@@ -7,7 +7,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
-from rolecall.core.caching import per_run
+from rolecall.core.caching import per_run, unlocked_property
 from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
@@ -369,7 +369,7 @@ class _Column(NDArrayOperatorsMixin):
     def __init__(self, data: ItemDataset, part: _Part) -> None:
         self._data, self._part = data, part
 
-    @cached_property
+    @unlocked_property
     def _array(self) -> Array:
         return self._data.column(self._part)
 
@@ -513,6 +513,8 @@ def loader_batch_size(data: Dataset) -> int | None:
 
 def read_in_order(data: Dataset, read: Callable[[Indices], T], size: int) -> Iterator[T]:
     """Yield all samples, `size` at a time, or in the batches of their `DataLoader` if so many cannot be collated."""
+    if isinstance(data, ItemDataset) and not len(data):
+        raise CallerError(f"dataset {data.name!r} has no samples, so their shape is unknown. Give at least one.")
     for indices in np.split(np.arange(len(data)), range(size, len(data), size)):
         try:
             batches = [read(indices)]

@@ -67,6 +67,8 @@ def sample(data: AnyDataset, count: int, *, replace: bool = False, seed: int = 0
     if count < 0 or (count > len(data) and not replace) or (count and not len(data)):
         hint = "" if replace else " Draw fewer, or with replace=True."
         raise CallerError(f"sample: {count} of {len(data)} samples.{hint}")
+    if not count and len(data):
+        return _at(data, np.arange(1), 0).subset([])  # only an item shows the shapes
     seed = python_number(seed) % 2**64
     return _at(data, np.random.default_rng(seed).choice(len(data), count, replace=replace), seed)
 
