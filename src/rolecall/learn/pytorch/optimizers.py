@@ -415,7 +415,7 @@ class Steering:
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         for covered in outer:
             parameters = [each for each in parameters if each not in covered]
-        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        closure = _find_closure(args, kwargs)
         is_waiting = closure is None and all(each.grad is None for each in parameters)  # its step may compute them
         step = _RunningStep(optimizer, set() if is_waiting else set(parameters), set(), frame)
         self._within.append(step)
@@ -429,14 +429,17 @@ class Steering:
         add = partial(self._add_once, optimizer, parameters, step.counted)
         added = AddedLoss(parameters, add) if self._needs_added_loss(optimizer) else None
 
-        def steered() -> Any:
-            loss = closure()
+        def steered(*given: Any, **named: Any) -> Any:
+            loss = closure(*given, **named)
             if added is not None:
                 return loss + added.add_terms()
             add()
             return loss
 
-        return (optimizer, steered, *args[2:]), {name: value for name, value in kwargs.items() if name != "closure"}
+        def replace(value: object) -> object:
+            return steered if value is closure else value
+
+        return tuple(map(replace, args)), {name: replace(value) for name, value in kwargs.items()}
 
     def _forget_failed_steps(self, frame: FrameType | None) -> None:
         """End the steps that are no callers of `frame`: after an exception, torch does not call the second hook."""
@@ -479,13 +482,14 @@ class Steering:
         return bool(self._added or (self.minimization and self.minimization.adds_terms))
 
     def _add_once(self, optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor], counted: set[str]) -> None:
-        """Add to the gradients, except to those that another optimizer has just made its step with."""
+        """Add to the gradients, except to unchanged ones of another optimizer's step or of this step's closure."""
 
         def is_reused(parameter: torch.Tensor) -> bool:
             if parameter.grad is None or parameter not in self._last:
                 return False
             other, gradient, writes = self._last[parameter]
-            return other is not optimizer and gradient() is parameter.grad and count_writes(parameter.grad) == writes
+            is_unchanged = gradient() is parameter.grad and count_writes(parameter.grad) == writes
+            return is_unchanged and (other is not optimizer or bool(counted))
 
         self.add([each for each in parameters if not is_reused(each)] if self._last else parameters, counted)
         restore_sparse_gradients(optimizer)
@@ -500,6 +504,12 @@ class Steering:
         if not self._within:
             self._number_next_step()
         self.has_state = self.has_state or any(optimizer.state.values()) or _has_scheduler(optimizer)
+
+
+def _find_closure(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Return the closure among the arguments of a `step`, or None; a user's optimizer may take other values too."""
+    functions = (each for each in args[1:] if callable(each) and not isinstance(each, nn.Module))
+    return kwargs.get("closure", next(functions, None))
 
 
 @torch.no_grad()
