@@ -241,3 +241,10 @@ class TestByUser:
             partition("users", self.LABELS, 2, users=[1, 2, 3])
         with pytest.raises(CallerError, match=r"users are \[2\] for 3 samples"):
             ArrayDataset(np.zeros(3), [0, 1, 0], users=[1, 2])
+
+
+@pytest.mark.parametrize("alpha", [0.5, 10, 1000])
+def test_dirichlet_favours_no_client_if_classes_are_small(alpha):
+    labels = np.repeat(np.arange(100), 6)
+    sizes = [[*map(len, partition(f"dirichlet({alpha})", labels, 20, seed))] for seed in range(30)]
+    np.testing.assert_allclose(np.mean(sizes, axis=0), 30, atol=4)  # about four standard errors

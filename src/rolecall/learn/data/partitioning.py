@@ -200,9 +200,14 @@ def _dirichlet(where: str, arguments: list[str], labels: Any, parts: int, rng: n
     alpha, least = _spread(where, arguments, "dirichlet", "alpha", len(labels), parts)
     classes = _classes(where, labels)
     pieces: list[list[Indices]] = [[] for _ in range(parts)]
-    for label in np.unique(classes):
+    distinct = np.unique(classes)
+    # Where a share varies by less than a sample, plain rounding would favour the same clients in each class.
+    rounds_randomly = len(classes) / len(distinct) / parts < alpha**0.5
+    for label in distinct:
         members = rng.permutation(np.flatnonzero(classes == label))
-        for mine, piece in zip(pieces, _cut(members, rng.dirichlet(np.full(parts, alpha))), strict=True):
+        shares = rng.dirichlet(np.full(parts, alpha))
+        offset = rng.uniform(-0.5, 0.5) if rounds_randomly else 0.0
+        for mine, piece in zip(pieces, _cut(members, shares, offset), strict=True):
             mine.append(piece)
     return _topped_up([np.concatenate(mine) for mine in pieces], least, rng)
 
@@ -233,9 +238,9 @@ def _quantity(where: str, arguments: list[str], labels: Any, parts: int, rng: np
     return _topped_up(_cut(rng.permutation(len(labels)), rng.dirichlet(np.full(parts, beta))), least, rng)
 
 
-def _cut(samples: Indices, shares: npt.NDArray[np.float64]) -> list[Indices]:
-    """Cut samples into pieces of these shares, which sum to 1."""
-    return np.split(samples, (np.cumsum(shares)[:-1] * len(samples)).round().astype(np.int64))
+def _cut(samples: Indices, shares: npt.NDArray[np.float64], offset: float = 0.0) -> list[Indices]:
+    """Cut samples into pieces of these shares, which sum to 1; `offset` moves each cut before it is rounded."""
+    return np.split(samples, (np.cumsum(shares)[:-1] * len(samples) + offset).round().astype(np.int64))
 
 
 def _topped_up(parts: list[Indices], least: int, rng: np.random.Generator) -> list[Indices]:
