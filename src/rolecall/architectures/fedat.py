@@ -22,9 +22,10 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.servers import SERVERS
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.rounds.selectors import count_share, draw_members
+from rolecall.architectures.base.rounds.selectors import draw_members
 from rolecall.architectures.base.server.combining import MergingServer
 from rolecall.architectures.base.server.worker import Job, Push
+from rolecall.core.groups import count_share
 from rolecall.core.ids import natural_key
 from rolecall.core.options import with_default
 from rolecall.core.running_mean import RunningMean

@@ -79,6 +79,11 @@ def _count(wanted: int | float, members: int) -> int:
     return math.ceil(wanted * members - _ROUNDING) if _is_share(wanted) else int(wanted)
 
 
+def count_share(fraction: float, members: int) -> int:
+    """Return how many members a fraction is: at least one, and with halves rounded up, unlike `round`."""
+    return min(members, max(1, int(fraction * members + 0.5 + _ROUNDING)))
+
+
 class _Puttable(Protocol[M_contra]):
     """An inbox of another role: it takes what is put into it, be it of a subclass of what it is declared for."""
 
@@ -165,7 +170,7 @@ class Group(Generic[Role_co]):
         """Return a random fraction of the members (at least one), in group order; see `choice` for `step`."""
         if not 0 < fraction <= 1:
             raise ValueError(f"sample({fraction}): the fraction must be above 0 and at most 1")
-        count = max(1, int(fraction * len(self._ids) + 0.5)) if self._ids else 0
+        count = count_share(fraction, len(self._ids))
         chosen = self._host.draw(f"sample/{self._relationship}", step).choice(len(self._ids), count, replace=False)
         return self._with(tuple(self._ids[i] for i in sorted(chosen)))
 

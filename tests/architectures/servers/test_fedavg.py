@@ -188,3 +188,9 @@ def _parts(sizes: list[int]) -> Iterator[ArrayDataset]:
     for size in sizes:
         yield whole.subset(range(start, start + size))
         start += size
+
+
+def test_a_fraction_that_gives_half_a_client_is_rounded_up():
+    data = [load("digits").subset(range(4))] * 45  # 0.7 * 45 is 31.499... in floating point
+    app = fedavg.app(MLP, data, test=data[0], rounds=1, fraction=0.7)
+    assert rc.run_sync(app, engine="sim").last("clients") == 32

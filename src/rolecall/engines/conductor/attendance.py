@@ -9,6 +9,7 @@ from typing import Final
 from rolecall.app.structure import calls, first_nodes
 from rolecall.core.declarations import declarations
 from rolecall.core.errors import ConfigError, list_some
+from rolecall.core.groups import count_share
 from rolecall.core.ids import RoleId
 from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.models import StateSummary
@@ -94,7 +95,7 @@ class StartRule:
         if count <= 1:
             return 1
         sites = int((count - 0.5) / self._fraction)
-        return sites if int(self._fraction * sites + 0.5) >= count else sites + 1
+        return sites if count_share(self._fraction, sites) >= count else sites + 1
 
 
 def _read_counts(roles: Iterable[ResolvedRole], element: str, attribute: str) -> list[int]:

@@ -27,7 +27,7 @@ from rolecall.architectures.base.rounds.min_clients import (
     MinimumSettings,
     with_min_clients,
 )
-from rolecall.architectures.base.rounds.selectors import RandomSelector, count_share
+from rolecall.architectures.base.rounds.selectors import RandomSelector
 from rolecall.architectures.base.stoppers import EarlyStopper
 from rolecall.architectures.base.tolerance import require_updates
 from rolecall.architectures.base.training.testers import (
@@ -41,6 +41,7 @@ from rolecall.architectures.base.training.testers import (
 )
 from rolecall.architectures.base.training.trainers import GradientTrainer, LocalTester, Trainer
 from rolecall.core.elements import declared_elements
+from rolecall.core.groups import count_share
 from rolecall.core.options import Configurable, option
 from rolecall.learn import Rule, ServerOptimizer
 

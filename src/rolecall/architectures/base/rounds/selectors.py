@@ -19,6 +19,7 @@ from rolecall.architectures.base.training.testers import DataReport, DataReporte
 from rolecall.architectures.base.training.trainers import Trainer, TrainingReport, Worker
 from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
+from rolecall.core.groups import count_share
 from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, Model, PlanStep, Update, lr_at
@@ -194,11 +195,6 @@ class FastestSelector(_ShareSelector):
                 text = "only %d of %d clients have finished their probe, so untimed clients are selected too. %s."
                 self.logger.warning(text, timed, len(clients), "Raise the selector's deadline_s if they were late")
         return self._choose_lowest(clients, lambda client: self.seconds[client])
-
-
-def count_share(fraction: float, members: int) -> int:
-    """Return how many members a fraction is: at least one, and with halves rounded up, unlike `round`."""
-    return min(members, max(1, int(fraction * members + 0.5)))
 
 
 def draw_members(rng: np.random.Generator, members: Sequence[rc.RoleId], count: int) -> list[rc.RoleId]:

@@ -10,8 +10,9 @@ import msgspec
 
 import rolecall as rc
 from rolecall.architectures.base.host import is_lost
-from rolecall.architectures.base.rounds.selectors import count_share, draw_members
+from rolecall.architectures.base.rounds.selectors import draw_members
 from rolecall.architectures.base.tolerance import Tolerant, answered, regroup
+from rolecall.core.groups import count_share
 
 Member = TypeVar("Member")
 

@@ -11,11 +11,11 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging, resume_optimizer, warn_once
-from rolecall.architectures.base.rounds.selectors import count_share
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.tolerance import choose_rule, require_updates
 from rolecall.architectures.base.transforming import transform_change
 from rolecall.core.errors import QuorumMissed
+from rolecall.core.groups import count_share
 from rolecall.core.options import added_later, with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, Rule, ServerOptimizer, Update
