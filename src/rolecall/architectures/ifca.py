@@ -67,7 +67,8 @@ class ClusterTrainer(PersonalTrainer):
 
     async def fitted(self, params: Tensors, step: PlanStep, seed: int) -> Update:
         if (start := self.own.params) is None or self.own.chosen_in not in (0, self.round):
-            raise rc.errors.CallerError(f"{self.id}: it has restarted since it chose its cluster.")
+            cause = "Unless it has just restarted, an override of `ask` must call super().ask"
+            raise rc.errors.CallerError(f"{self.id}: it has chosen no cluster in this round. {cause}.")
         update = await super().fitted(start, step, seed)
         return msgspec.structs.replace(update, params=await merging(self, params, _move, update.params, start, params))
 

@@ -96,14 +96,20 @@ class ControlledCoordinator(Coordinator):
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
         try:
-            sent.extra.require_spec(like.only("trained").spec, "its control variate")
+            _select_variate(sent, like).require_spec(like.only("trained").spec, "its control variate")
         except WrongType as error:
             return str(error)
         return None
 
     async def merged(self, sent: dict[rc.RoleId, Update], params: Tensors) -> Tensors:
-        self.variates.of |= {who: Variate(update.extra, update.samples) for who, update in sent.items()}
+        self.variates.of |= {who: Variate(_select_variate(each, params), each.samples) for who, each in sent.items()}
         return await super().merged(sent, params)
+
+
+def _select_variate(update: Update, params: Tensors) -> Tensors:
+    """Return an update's `extra` without the tensors that a subclass has added, which are not named like parameters."""
+    names = {name: name for name in update.extra if name in params}
+    return update.extra if len(names) == len(update.extra) else update.extra.select(names)
 
 
 def differences(

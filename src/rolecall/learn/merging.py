@@ -266,7 +266,7 @@ class Bulyan:
 
     It tolerates `faulty` of n updates if n >= 4 * faulty + 3, and raises `ConfigError` for fewer. Krum selects n - 2 *
     faulty updates; for each coordinate, the n - 4 * faulty values nearest to their median are averaged. Buffers are
-    treated as in `Krum`.
+    treated as in `Krum`. In the last selections, the two nearest updates can tie, and the earlier one is chosen.
     """
 
     def __init__(self, faulty: int = 1) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import operator
+import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from inspect import get_annotations, ismethod
@@ -41,7 +42,7 @@ class ObjectiveContext:
         samples: the number of samples that the client holds.
         device: the device of the module.
         step: the number of optimizer steps that this training has completed.
-        targets: in `penalty`, the targets of the batch.
+        targets: in `penalty`, the targets of the batch, in the shape that the dataset gives them.
         received_parameters: the values that the exchanged parameters had when training began, by name.
     """
 
@@ -68,6 +69,7 @@ class ObjectiveContext:
         self.step = 0
         self.targets: Any = None
         self._ignored_label: int | None = None
+        self._in_penalty = threading.Event()
         self._changing = changing
         self._freeze = freeze
         self._loaded: dict[str, tuple[list[Any], nn.Module]] = {}

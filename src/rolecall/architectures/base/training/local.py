@@ -77,13 +77,16 @@ def list_user_objectives(role: rc.Role) -> list[learn.Objective]:
 
 
 def use_objectives(role: rc.Role) -> list[learn.Objective]:
-    """Return the objectives of a role, which the caller has to apply."""
+    """Return the objectives of a role, which the caller has to apply.
+
+    Those of the algorithm come last, since a user's may replace the gradients, or change the weights that are sent.
+    """
     own = list_user_objectives(role)
     if not isinstance(role, Minimizing):
         return own
     role.has_used_objectives = True
     _USED_IN_JOB.get(set()).add(role.id)
-    return [*list_objectives(role.algorithm_objective), *own]
+    return [*own, *list_objectives(role.algorithm_objective)]
 
 
 def require_objectives_used(role: rc.Role) -> None:
