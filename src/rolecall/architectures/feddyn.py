@@ -24,6 +24,7 @@ from rolecall.architectures.base.families.seams import with_algorithm_objective
 from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.rounds.compression import UplinkState
 from rolecall.architectures.base.tolerance import has_own_hook
+from rolecall.architectures.base.training.local import list_user_objectives
 from rolecall.architectures.base.training.model_needs import warn_of_clipping
 from rolecall.core.options import Configurable
 from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
@@ -87,7 +88,7 @@ class ConfirmingClient(rc.Extension, Trainer):
     def busy(self) -> Generator[None]:
         self.training.memory = self._select_memory(is_sum=False) | (self.own_sum.total or NO_TENSORS) or None
         self._has_trained = True
-        warn_of_clipping("feddyn", self.model)
+        warn_of_clipping("feddyn", self.model, list_user_objectives(self))
         if isinstance(uplink := getattr(self, "uplink", None), UplinkState):  # a residual is a part of the changes
             if self.own_sum.codec is not None:
                 uplink.codec = self.own_sum.codec or None

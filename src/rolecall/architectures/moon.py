@@ -33,9 +33,8 @@ class Contrastive(Objective):
     def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:
         from rolecall.learn.pytorch.heads import HeadWatch
 
-        # Another objective's penalty may run `net` on other inputs.
-        watch = HeadWatch(net, self.head, context._in_penalty.is_set)  # pyright: ignore[reportPrivateUsage]
-        vars(context)[f"head {self.head}"] = watch  # it lasts for this training only
+        watch = vars(context)[f"head {self.head}"] = HeadWatch(net, self.head)  # it lasts for this training only
+        context._before_penalties.append(watch.keep_pass)  # pyright: ignore[reportPrivateUsage]
 
     def penalty(self, net: nn.Module, inputs: Any, outputs: Any, context: ObjectiveContext) -> Tensor | None:
         import torch

@@ -20,6 +20,7 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.host import warn_once
 from rolecall.architectures.base.tolerance import has_own_hook
+from rolecall.architectures.base.training.local import list_user_objectives
 from rolecall.architectures.base.training.model_needs import CORRECTIONS, ModelNeed, warn_of_clipping
 from rolecall.core.errors import WrongType
 from rolecall.core.tensors import Tensors
@@ -57,7 +58,7 @@ class ControlledTrainer(Trainer):
 
     @rc.task
     async def train_controlled(self, params: Tensors, round: int, control: Tensors) -> Update:
-        warn_of_clipping("scaffold", self.model)
+        warn_of_clipping("scaffold", self.model, list_user_objectives(self))
         self.control = control
         try:
             return await self.train(params, round)

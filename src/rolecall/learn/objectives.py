@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import operator
-import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from inspect import get_annotations, ismethod
@@ -69,7 +68,7 @@ class ObjectiveContext:
         self.step = 0
         self.targets: Any = None
         self._ignored_label: int | None = None
-        self._in_penalty = threading.Event()
+        self._before_penalties: list[Callable[[Any], None]] = []
         self._changing = changing
         self._freeze = freeze
         self._loaded: dict[str, tuple[list[Any], nn.Module]] = {}

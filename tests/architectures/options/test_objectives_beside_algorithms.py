@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import rolecall as rc
 from rolecall.architectures import fedavg, feddyn, ifca, moon, scaffold
-from rolecall.learn import MLP, Objective, TorchModel, Update
+from rolecall.learn import MLP, Objective, ProximalTerm, TorchModel, Update
 
 GENERATOR = torch.Generator().manual_seed(0)
 X = [torch.randn(16, 2, generator=GENERATOR) * scale for scale in (0.7, 1.3)]
@@ -55,6 +55,42 @@ def test_moon_takes_the_representation_of_the_batch_although_another_penalty_run
     for builder, objective in (moon, SecondPass()), (fedavg, [SecondPass(), moon.Contrastive()]):
         found = rc.run_sync(builder.app(MLP, "digits", objective=objective, **SMALL), engine="sim").final.torch()
         torch.testing.assert_close(found, expected)
+
+
+def test_a_subclass_of_contrastive_may_pass_it_another_forward_pass():
+    class OnView(moon.Contrastive):
+        def penalty(self, net, inputs, outputs, context):
+            return super().penalty(net, inputs.flip(0), net(inputs.flip(0)), context)  # the mean is the same
+
+    expected = rc.run_sync(moon.app(MLP, "digits", **SMALL), engine="sim").final.torch()
+    found = rc.run_sync(fedavg.app(MLP, "digits", objective=OnView(), **SMALL), engine="sim").final.torch()
+    torch.testing.assert_close(found, expected)
+
+
+class Clip(Objective):
+    def adjust_gradients(self, parameters, context):
+        nn.utils.clip_grad_norm_(parameters.values(), 0.1)
+
+
+@pytest.mark.parametrize("builder", [feddyn, scaffold])
+@pytest.mark.parametrize(("objective", "warns"), [(Clip(), True), (ProximalTerm(0.1), False)])
+def test_an_objective_that_may_clip_before_the_correction_gets_a_warning(builder, objective, warns, caplog):
+    rc.run_sync(builder.app(MLP, "digits", clients=2, rounds=1, objective=objective), engine="sim")
+    assert ("adjust_gradients acts before the correction" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("builder", [feddyn, scaffold])
+def test_an_optimizer_that_masks_gradients_also_masks_the_correction(builder):
+    class Masking(torch.optim.SGD):
+        def step(self, closure=None):
+            self.param_groups[0]["params"][0].grad[0, 0] = 0
+            super().step()
+
+    net = nn.Linear(2, 1, bias=False)
+    data = [TensorDataset(x, y) for x, y in zip(X, Y, strict=True)]
+    app = builder.app(TorchModel(net, loss="mse", optimizer=Masking), data, test=data[0], rounds=3, epochs=2)
+    moved = rc.run_sync(app, engine="sim").final.torch()["weight"] != net.weight
+    assert moved.tolist() == [[False, True]]
 
 
 def test_scaffold_passes_on_further_tensors_beside_its_control_variate():

@@ -48,7 +48,29 @@ class Probing(Plain):
         self.move()
 
 
+class Transforming(Plain):
+    def step(self, closure=None, transform=None):
+        self.move(0.25 if transform is abs else 0.5)
+
+
+class Twice(Plain):
+    def step(self, closure):
+        for _ in range(2):
+            closure()
+            self.move()
+
+
+def write_through_data(net, closure):
+    gradients = torch.autograd.grad(closure(backward=False), [*net.parameters()])
+    for parameter, gradient in zip(net.parameters(), gradients, strict=True):
+        if parameter.grad is None:
+            parameter.grad = torch.empty_like(gradient)
+        parameter.grad.data.copy_(gradient)
+
+
 CALLS = {
+    "function second": (Transforming, lambda step, net, closure: (closure(), step(None, abs))),
+    "closure that writes .data": (Twice, lambda step, net, closure: step(lambda: write_through_data(net, closure))),
     "flag": (Flag, lambda step, net, closure: (closure(), step(False))),
     "list": (Weights, lambda step, net, closure: (closure(), step([*net.parameters()]))),
     "module": (Weights, lambda step, net, closure: (closure(), step(net))),

@@ -248,3 +248,9 @@ def test_dirichlet_favours_no_client_if_classes_are_small(alpha):
     labels = np.repeat(np.arange(100), 6)
     sizes = [[*map(len, partition(f"dirichlet({alpha})", labels, 20, seed))] for seed in range(30)]
     np.testing.assert_allclose(np.mean(sizes, axis=0), 30, atol=4)  # about four standard errors
+
+
+def test_dirichlet_spreads_small_classes_evenly_beside_a_large_one():
+    labels = np.concatenate([np.repeat(np.arange(1, 101), 6), np.zeros(20_000, int)])
+    counts = [[np.sum(labels[part] > 0) for part in partition("dirichlet(10)", labels, 20, seed)] for seed in range(30)]
+    np.testing.assert_allclose(np.mean(counts, axis=0), 30, atol=4)

@@ -513,7 +513,7 @@ def loader_batch_size(data: Dataset) -> int | None:
 
 def read_in_order(data: Dataset, read: Callable[[Indices], T], size: int) -> Iterator[T]:
     """Yield all samples, `size` at a time, or in the batches of their `DataLoader` if so many cannot be collated."""
-    if isinstance(data, ItemDataset) and not len(data):
+    if isinstance(data, ItemDataset) and not len(data) and data.collate is None:
         raise CallerError(f"dataset {data.name!r} has no samples, so their shape is unknown. Give at least one.")
     for indices in np.split(np.arange(len(data)), range(size, len(data), size)):
         try:

@@ -200,14 +200,12 @@ def _dirichlet(where: str, arguments: list[str], labels: Any, parts: int, rng: n
     alpha, least = _spread(where, arguments, "dirichlet", "alpha", len(labels), parts)
     classes = _classes(where, labels)
     pieces: list[list[Indices]] = [[] for _ in range(parts)]
-    distinct = np.unique(classes)
-    # Where a share varies by less than a sample, plain rounding would favour the same clients in each class.
-    rounds_randomly = len(classes) / len(distinct) / parts < alpha**0.5
-    for label in distinct:
+    (rounding,) = rng.spawn(1)  # so that a small class does not change the partition of the others
+    for label in np.unique(classes):
         members = rng.permutation(np.flatnonzero(classes == label))
-        shares = rng.dirichlet(np.full(parts, alpha))
-        offset = rng.uniform(-0.5, 0.5) if rounds_randomly else 0.0
-        for mine, piece in zip(pieces, _cut(members, shares, offset), strict=True):
+        # Where a share varies by less than a sample, plain rounding would favour the same clients in each class.
+        offset = rounding.uniform(-0.5, 0.5) if len(members) / parts < alpha**0.5 else 0.0
+        for mine, piece in zip(pieces, _cut(members, rng.dirichlet(np.full(parts, alpha)), offset), strict=True):
             mine.append(piece)
     return _topped_up([np.concatenate(mine) for mine in pieces], least, rng)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -28,32 +28,25 @@ def list_layers(module: nn.Module) -> dict[str, nn.Module]:
 
 
 class HeadWatch:
-    """Finds a module's head in its next forward pass, unless that is named, and keeps the head's input.
+    """Finds a module's head in its next forward pass, unless that is named, and keeps the head's input."""
 
-    It ignores the passes that are made while `is_paused()`.
-    """
-
-    def __init__(
-        self, module: nn.Module, head: str | None = None, is_paused: Callable[[], bool] = lambda: False
-    ) -> None:
+    def __init__(self, module: nn.Module, head: str | None = None) -> None:
         try:
             layers = list_layers(module) if head is None else {head: module.get_submodule(head)}
         except AttributeError:
             raise ConfigError("head", f"there is no layer {head!r}", hint="Give one of named_modules()") from None
         self._module = module
         self._head = head
-        self._is_paused = is_paused
         self._inputs: dict[str, Any] = {}
+        self._kept: dict[int, dict[str, Any]] = {}
         self._producers: dict[object, str] = {}
         self._is_time_major: bool | None = None
         self._repeated: set[str] = set()
         self._hooks = {name: self._watch(name, layer) for name, layer in layers.items()}
-        self._reset_hook = module.register_forward_pre_hook(lambda *_: None if is_paused() else self._inputs.clear())
+        self._reset_hook = module.register_forward_pre_hook(lambda *_: self._inputs.clear())
 
     def _watch(self, name: str, layer: nn.Module) -> torch.utils.hooks.RemovableHandle:
         def record(_: nn.Module, args: Any, kwargs: Any, outputs: Any) -> None:
-            if self._is_paused():
-                return
             (self._repeated.add if name in self._inputs else self._repeated.discard)(name)
             self._inputs[name] = next(iter((*args, *kwargs.values())), None)
             if self._head is None:
@@ -91,10 +84,14 @@ class HeadWatch:
         self._producers.clear()
         return self._head
 
+    def keep_pass(self, outputs: Any) -> None:
+        """Remember that the last forward pass has given `outputs`, since other penalties may make further passes."""
+        self._kept = {id(outputs): dict(self._inputs)}
+
     def read_input(self, outputs: Any) -> torch.Tensor:
         """Return the input of the head in the forward pass that has given `outputs`."""
         hint = "Give head= the layer whose input is the representation; if there is none, add an nn.Identity for it"
-        features = self._inputs.get(self.find(outputs, hint))
+        features = self._kept.get(id(outputs), self._inputs).get(self.find(outputs, hint))
         if not isinstance(features, torch.Tensor):
             raise ConfigError("head", f"`forward` does not call {self._head!r} with a tensor in each batch", hint=hint)
         if self._head in self._repeated:

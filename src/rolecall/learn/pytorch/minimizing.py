@@ -134,12 +134,11 @@ class Minimization:
     def add_penalties(self, loss: torch.Tensor, inputs: Any, outputs: Any, targets: Any, share: float) -> torch.Tensor:
         """Return the loss of a batch plus `share` times each penalty."""
         self.context.targets = targets
-        in_penalty = self.context._in_penalty  # pyright: ignore[reportPrivateUsage]
+        for note in self.context._before_penalties:  # pyright: ignore[reportPrivateUsage]
+            note(outputs)
         for objective in self.penalizing:
-            in_penalty.set()
             with self._drawing():
                 found: object = objective.penalty(self._net, inputs, outputs, self.context)
-            in_penalty.clear()
             if found is None or (isinstance(found, int | float) and found == 0):
                 continue
             where = f"{type(objective).__name__}.penalty returned"

@@ -415,7 +415,7 @@ class Steering:
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         for covered in outer:
             parameters = [each for each in parameters if each not in covered]
-        closure = _find_closure(args, kwargs)
+        closure = _find_closure(optimizer, args[1:], kwargs)
         is_waiting = closure is None and all(each.grad is None for each in parameters)  # its step may compute them
         step = _RunningStep(optimizer, set() if is_waiting else set(parameters), set(), frame)
         self._within.append(step)
@@ -430,10 +430,13 @@ class Steering:
         added = AddedLoss(parameters, add) if self._needs_added_loss(optimizer) else None
 
         def steered(*given: Any, **named: Any) -> Any:
+            is_repeated = step.counted and self.changes_gradients and added is None
+            are_unchanged = _watch_gradients(parameters) if is_repeated else lambda: False
             loss = closure(*given, **named)
             if added is not None:
                 return loss + added.add_terms()
-            add()
+            if not are_unchanged():  # an optimizer may ask for the loss alone
+                add()
             return loss
 
         def replace(value: object) -> object:
@@ -482,14 +485,13 @@ class Steering:
         return bool(self._added or (self.minimization and self.minimization.adds_terms))
 
     def _add_once(self, optimizer: torch.optim.Optimizer, parameters: list[torch.Tensor], counted: set[str]) -> None:
-        """Add to the gradients, except to unchanged ones of another optimizer's step or of this step's closure."""
+        """Add to the gradients, except to those that another optimizer has just made its step with."""
 
         def is_reused(parameter: torch.Tensor) -> bool:
             if parameter.grad is None or parameter not in self._last:
                 return False
             other, gradient, writes = self._last[parameter]
-            is_unchanged = gradient() is parameter.grad and count_writes(parameter.grad) == writes
-            return is_unchanged and (other is not optimizer or bool(counted))
+            return other is not optimizer and gradient() is parameter.grad and count_writes(parameter.grad) == writes
 
         self.add([each for each in parameters if not is_reused(each)] if self._last else parameters, counted)
         restore_sparse_gradients(optimizer)
@@ -506,10 +508,21 @@ class Steering:
         self.has_state = self.has_state or any(optimizer.state.values()) or _has_scheduler(optimizer)
 
 
-def _find_closure(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+def _find_closure(optimizer: torch.optim.Optimizer, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Return the closure among the arguments of a `step`, or None; a user's optimizer may take other values too."""
-    functions = (each for each in args[1:] if callable(each) and not isinstance(each, nn.Module))
-    return kwargs.get("closure", next(functions, None))
+    if len(args) > 1 and "closure" in (names := [*signature_of(optimizer.step).parameters]):
+        args = args[names.index("closure") :]
+    is_function = args and callable(args[0]) and not isinstance(args[0], nn.Module)
+    return kwargs.get("closure", args[0] if is_function else None)
+
+
+def _watch_gradients(parameters: Sequence[torch.Tensor]) -> Callable[[], bool]:
+    """Return a function that tells whether the gradients are as now; their versions miss writes through `.data`."""
+    before = [(each.grad, None if each.grad is None else each.grad.to_dense().clone()) for each in parameters]
+    return lambda: all(
+        each.grad is gradient and (values is None or values.equal(cast(torch.Tensor, gradient).to_dense()))
+        for each, (gradient, values) in zip(parameters, before, strict=True)
+    )
 
 
 @torch.no_grad()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from rolecall.core.notices import warn_once
+from rolecall.learn.objectives import Objective, overrides
 
 _RESUMABLE: Final = ("train", "apply_gradient")
 
@@ -48,8 +50,14 @@ def list_training_needs(steps: int | None, mu: float = 0.0) -> list[ModelNeed]:
     return [PROXIMAL] if mu else []
 
 
-def warn_of_clipping(algorithm: str, model: object) -> None:
-    """Warn if a model clips the gradients of an algorithm whose corrections must cancel them at the optimum."""
+def warn_of_clipping(algorithm: str, model: object, objectives: Iterable[Objective]) -> None:
+    """Warn of what may clip the gradients of an algorithm whose corrections must cancel them at the optimum."""
+    for each in objectives:
+        if overrides(each, "adjust_gradients") and not each.is_additive:
+            warn_once(
+                f"{algorithm}: {type(each).__name__}.adjust_gradients acts before the correction. If it clips or masks "
+                "gradients, do that in your optimizer's step instead, which gets the corrected ones."
+            )
     if getattr(model, "clip_norm", None) is not None:
         problem = "clip_norm acts before the correction, so the model converges to a wrong point if it clips there"
         warn_once(f"{algorithm}: {problem}. Use a limit above the clients' usual gradient norms.")
