@@ -204,6 +204,12 @@ class ItemDataset:
         labels = _labels(self._items)
         return None if labels is None else labels[self._indices]
 
+    def _find_stored_classes(self) -> Array | None:
+        """Return `find_stored_labels()`, but without reading a table's column of sequences, which can be large."""
+        features = self._items.features if is_hugging(self._items, "Dataset") else {}
+        is_nested = any(getattr(features[name], "dtype", "list") == "list" for name in LABELS if name in features)
+        return None if is_nested else self.find_stored_labels()
+
     @property
     def partition_labels(self) -> Array:
         """The labels that a partition goes by: the stored ones where possible, since it covers all clients' items."""

@@ -17,7 +17,8 @@ import numpy as np
 from rolecall.core.caching import cache_for_run, clear_run_caches
 from rolecall.core.elements import copies_only
 from rolecall.core.errors import ConfigError, DataError, nearest
-from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, is_regression
+from rolecall.core.randomness import seed_for
+from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels, is_regression
 from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
 from rolecall.learn.data.partitioning import Partition, feature_noise, own_partition, unsorted_parts
 from rolecall.learn.data.sources import (
@@ -31,7 +32,7 @@ from rolecall.learn.data.sources import (
     where_fashion_mnist,
     where_mnist,
 )
-from rolecall.learn.data.views import part_of
+from rolecall.learn.data.views import SPLIT_KEYS, part_of
 
 __all__ = ("DatasetInfo", "datasets", "load", "register", "shard", "test_set")
 
@@ -156,7 +157,24 @@ def shard(
     whole = load(dataset, "train", data_dir) if isinstance(dataset, str) else as_plain_dataset(dataset)
     indices = partition_indices(whole, partition, of, seed)[index]
     found: Dataset = part_of(whole, indices if callable(partition) else np.sort(indices))
-    return feature_noise(found, partition, index, of, seed)
+    found = feature_noise(found, partition, index, of, seed)
+    if of > 1 and _is_ordered_by_class(ref(whole)):  # else all would hold out the same positions, and so classes
+        SPLIT_KEYS[found] = seed_for(seed, "held out", index)
+    return found
+
+
+@cache_for_run
+def _is_ordered_by_class(data: ref[Any]) -> bool:
+    """Return whether the stored label changes from sample to sample far less often than it would after a shuffle."""
+    whole: Any = data()
+    try:
+        stored = whole.y if isinstance(whole, ArrayDataset) else whole._find_stored_classes()
+    except (TypeError, ValueError):  # `targets` may be anything, such as lists of boxes
+        return False
+    if stored is None or stored.size != len(whole) or (labels := class_labels(stored)) is None:
+        return False
+    shares = np.unique(labels, return_counts=True)[1] / len(labels)
+    return bool(np.mean(labels[1:] != labels[:-1]) < (1 - shares @ shares) / 4)
 
 
 @overload

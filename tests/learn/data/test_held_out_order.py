@@ -1,0 +1,32 @@
+"""The samples that clients hold out of a dataset that is stored class by class."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import TensorDataset
+
+from rolecall.learn import ArrayDataset, hold_out, shard
+
+LABELS = np.repeat([3, 1, 4, 0, 2], 400)
+POSITIONS = np.arange(len(LABELS), dtype=np.float32)[:, None]
+
+
+@pytest.mark.parametrize(
+    "data", [ArrayDataset(POSITIONS, LABELS), TensorDataset(*map(torch.tensor, (POSITIONS, LABELS)))]
+)
+def test_the_clients_together_test_all_classes_alike(data):
+    tested = np.concatenate([np.asarray(hold_out(shard(data, "iid", at, 100, 1)).held_out.y) for at in range(100)])
+    np.testing.assert_allclose(np.bincount(tested), 80, atol=30)  # about four standard deviations
+
+
+def test_a_client_holds_out_the_same_samples_each_time():
+    first, second = (hold_out(shard(ArrayDataset(POSITIONS, LABELS), "iid", 7, 100, 1)) for _ in range(2))
+    assert np.array_equal(first.held_out.x, second.held_out.x)
+    assert len(np.union1d(first.x, first.held_out.x)) == 20
+
+
+def test_the_split_of_shuffled_data_depends_on_the_seed_of_hold_out_alone():
+    part = shard(ArrayDataset(POSITIONS, np.random.default_rng(0).permutation(LABELS)), "iid", 7, 100, 1)
+    assert np.array_equal(hold_out(part).held_out.x, hold_out(ArrayDataset(part.x, part.y)).held_out.x)
