@@ -49,6 +49,7 @@ class DynamicRegularizer(Objective):
     """The client's part of FedDyn: adds `alpha * (w - w_received + the sum of its earlier changes)` to gradients."""
 
     alpha: float = rc.option(0.1, above=0)
+    _state_key = _SUM
     least_steps = 1
     is_additive = True
 

@@ -29,6 +29,7 @@ class Contrastive(Objective):
     mu: float = rc.option(1.0, minimum=0)
     temperature: float = rc.option(0.5, above=0)
     head: str | None = None
+    _state_key = "moon.previous"
 
     def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:
         from rolecall.learn.pytorch.heads import HeadWatch
@@ -41,7 +42,7 @@ class Contrastive(Objective):
 
         watch = vars(context)[f"head {self.head}"]
         own = watch.read_input(outputs)
-        if (previous := context.load_model("moon.previous")) is None:
+        if (previous := context.load_model(self._state_key)) is None:
             return None
         others = [watch.compute_input(model, inputs) for model in (context.received, previous)]
         if not own.requires_grad:
@@ -54,7 +55,7 @@ class Contrastive(Objective):
         return -self.mu * (similarities / self.temperature).log_softmax(0)[0].mean()
 
     def on_end(self, net: nn.Module, context: ObjectiveContext) -> None:
-        context.keep_model("moon.previous", net)
+        context.keep_model(self._state_key, net)
 
 
 class MoonSettings(Configurable):

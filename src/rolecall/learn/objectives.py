@@ -126,6 +126,8 @@ class Objective(WithFields):
     Clients share the object and call it from worker threads, so keep values in `context.state`, not in the object.
     """
 
+    _state_key = ""
+    """The key of `context.state` that a packaged objective stores in `on_end`, and needs in the next round."""
     least_steps = 0
     """The number of optimizer steps below which it cannot affect a training; rolecall warns of shorter ones."""
     is_additive = False

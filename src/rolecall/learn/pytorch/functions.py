@@ -83,7 +83,12 @@ def measured_by(
     It returns a dict of numbers, one number (the loss), two (loss and accuracy), or None. Raises `CallerError` for
     anything else.
     """
-    found = function(module, loader, context)
+    try:
+        found = function(module, loader, context)
+    except StopIteration as error:  # which a coroutine would turn into a RuntimeError
+        cause = f"{option}= raised StopIteration, and its loader has {len(loader)} batch{'es' * (len(loader) != 1)}"
+        cure = "Read no more than len(loader), which is `local_steps` where a round is a number of steps"
+        raise CallerError(f"TorchModel: {cause}. {cure}.") from error
     if found is None:
         return {}
     if isinstance(found, list) and len(found) == 1 and isinstance(found[0], Mapping):  # of Lightning's Trainer.test
@@ -119,6 +124,11 @@ def trained_by(
         set_training_mode(lent, steering.minimization)
     with steering.of_any_optimizer():
         found = measured_by("train", function, module, loader, context)
+    present = name_parameters(module) if steering.steps and steering.changes_gradients and steering.foreign else {}
+    if replaced := [name for name, each in present.items() if id(each) in steering.foreign]:
+        problem = f"your loop replaces {replaced[0]!r}, and the new parameter's gradient is not corrected"
+        warn_once(f"TorchModel: {problem}. Copy the values into the old one, as load_state_dict does by default.")
+        return found
     unstepped = [name for name in trained if not steering.has_stepped(name)]
     if steering.steps and not (unstepped and steering.changes_gradients):
         return found

@@ -67,7 +67,8 @@ def make_loader(
         guard_reads(data.items)
     else:
         dataset = ArraySamples(data, module, chosen)
-    sampler = EpochSampler(batches)
+    is_shuffled = not isinstance(data, ItemDataset) or data.loading.get("shuffle", True)
+    sampler = EpochSampler(batches, continues=chosen is not None and is_shuffled)
     *full, last = sampler.sizes
     options["drop_last"] = options.get("drop_last", False) and last == batch_size
     generator = torch.Generator().manual_seed(apply_draw_key(python_number(seed)) % 2**63)
@@ -102,16 +103,24 @@ def _repeat(batches: Sequence[Indices]) -> Epoch:
 
 
 class EpochSampler(Sampler[int]):
-    """The samples of one epoch after the other; it stops between two batches when the role that trains is cancelled."""
+    """The samples of one epoch after the other; it stops between two batches when the role that trains is cancelled.
 
-    def __init__(self, epoch: Epoch) -> None:
+    With `continues`, a pass begins where the last has stopped, so that `next(iter(loader))` gives one batch after
+    another although all epochs are the same.
+    """
+
+    def __init__(self, epoch: Epoch, *, continues: bool = False) -> None:
+        self._continues, self._yielded = continues, 0
         self._epoch, self.passes, self._first = epoch, 0, epoch(0)
         self.sizes = [len(batch) for batch in self._first]
 
     def __iter__(self) -> Iterator[int]:
         batches = self._epoch(self.passes) if self.passes else self._first
         self.passes += 1
+        if self._continues and self._yielded:
+            batches = np.split(np.roll(np.concatenate(batches), -self._yielded), np.cumsum(self.sizes[:-1], dtype=int))
         for batch in batches:
+            self._yielded += len(batch)
             stop_if_cancelled()
             lend()  # the generators of random numbers, to threads that wait for them
             yield from batch.tolist()

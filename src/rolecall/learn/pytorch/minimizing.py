@@ -86,6 +86,7 @@ class Minimization:
             changing=entries.changing.difference(entries.masks),
             freeze=partial(_freeze, template, net, entries, received, settings.device),
         )
+        self._known_keys = set(settings.state)
 
     def _select(self, method: str) -> list[Objective]:
         return [each for each in self._objectives if overrides(each, method)]
@@ -122,14 +123,25 @@ class Minimization:
 
     def finish(self) -> None:
         """Call `on_end`, and remove the hooks added since `start`: their reference cycles would keep the module."""
+        self._warn_of_removed_keys()
         for objective in self._select("on_end"):
             with self._drawing():
                 objective.on_end(self._net, self.context)
+            self._warn_of_removed_keys()
         for table, earlier in self._earlier_hooks:
             for key in table.keys() - earlier:
                 del table[key]
         for objective in self.penalizing:
             _warn_of_untrained_fields(objective, self._net)
+
+    def _warn_of_removed_keys(self) -> None:
+        """Warn if the state of a packaged objective is gone, as after `context.state = {...}`."""
+        for objective in self._objectives:
+            if (key := objective._state_key) and key in self.context.state:  # pyright: ignore[reportPrivateUsage]
+                self._known_keys.add(key)
+            elif key and key in self._known_keys:
+                problem = f"Your code has removed {key!r} from context.state, which {type(objective).__name__} needs"
+                warn_once(f"{problem}. Assign and delete only your own keys, as in context.state[name] = value.")
 
     def add_penalties(self, loss: torch.Tensor, inputs: Any, outputs: Any, targets: Any, share: float) -> torch.Tensor:
         """Return the loss of a batch plus `share` times each penalty."""

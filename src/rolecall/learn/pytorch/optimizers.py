@@ -454,6 +454,8 @@ class Steering:
             frame = frame.f_back
         while self._within and self._within[-1].frame not in callers:
             failed = self._within.pop()
+            if not self.is_needed:  # nothing was added, so a retry is a step like any other
+                self._last.clear()
             for parameter in failed.covered & self._last.keys():
                 self._last[parameter] = None, *self._last[parameter][1:]  # a retry may use the corrected gradient
             for name in () if self._last else failed.counted:  # else such a retry is not counted
@@ -495,9 +497,8 @@ class Steering:
 
         self.add([each for each in parameters if not is_reused(each)] if self._last else parameters, counted)
         restore_sparse_gradients(optimizer)
-        if self.is_needed:
-            own = (each for each in parameters if each in self._names)
-            self._last |= {p: (optimizer, ref(p.grad), count_writes(p.grad)) for p in own if p.grad is not None}
+        own = (each for each in parameters if each in self._names)
+        self._last |= {p: (optimizer, ref(p.grad), count_writes(p.grad)) for p in own if p.grad is not None}
 
     def after(self, frame: FrameType) -> None:
         """Know that a step is over."""
