@@ -295,9 +295,19 @@ def apply_rule(rule: Rule, updates: Sequence[Update]) -> Tensors:
     models = [update.params for update in updates]
     result = call_part(rule, _OWN_GENERATOR, rule, updates)
     if not is_packaged(rule):
+        result = match_layout(result, models[0]) if models else result
         _require_finite(rule, result, models)
         warn_of_changed_constants(getattr(rule, "__name__", type(rule).__name__), result, models)
     return keep_parts(result, models[0] if models else None)
+
+
+def match_layout(model: Tensors, like: Tensors) -> Tensors:
+    """Return a user's model in the order and dtypes of `like`, if it has the same names and shapes."""
+    if not isinstance(cast(object, model), Tensors) or model.spec == like.spec:
+        return model
+    own, wanted = ([entry.signature for entry in each.spec] for each in (model, like))
+    shapes = [{entry.name: entry.shape for entry in each.spec} for each in (model, like)]
+    return cast_to_spec(model, like.spec) if own != wanted and shapes[0] == shapes[1] else model
 
 
 def keep_parts(model: Tensors, earlier: Tensors | None) -> Tensors:
@@ -326,7 +336,7 @@ def warn_of_changed_constants(who: str, result: Tensors, models: Sequence[Tensor
 def _require_finite(part: object, result: Tensors, inputs: Sequence[Tensors]) -> Tensors:
     name = getattr(part, "__name__", type(part).__name__)
     if not isinstance(cast(object, result), Tensors):
-        cure = "Return the model as rc.Tensors, as weighted_mean(updates) and params.like(vector) do"
+        cure = "Return the model as rc.Tensors, as weighted_mean(updates) and rc.Tensors(state_dict) do"
         raise CallerError(f"{name} returned a value of type {type(result).__name__}. {cure}.")
     if result.isfinite() or not all(each.isfinite() for each in inputs):
         return result
@@ -466,6 +476,10 @@ def step_trained(
     if type(state) not in (OptimizerState, type(None)):
         cure = "Keep further values in attributes, and give the optimizer state_dict() and load_state_dict()"
         warn_once(f"{where} returns a {type(state).__name__}, but checkpoints hold only an OptimizerState. {cure}.")
+    if isinstance(moved, Tensors) and not is_packaged(optimizer):
+        if len(moved) > len(trained[0]) and all(name in moved for name in trained[0]):
+            moved = moved.select({name: name for name in trained[0]})  # a `state_dict()` has outdated statistics too
+        moved = match_layout(moved, trained[0])
     return mean.replace(_require_finite(optimizer, moved, [params, mean])), state
 
 

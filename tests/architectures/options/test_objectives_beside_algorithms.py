@@ -67,6 +67,16 @@ def test_a_subclass_of_contrastive_may_pass_it_another_forward_pass():
     torch.testing.assert_close(found, expected)
 
 
+def test_a_penalty_that_calls_the_head_gets_no_warning_from_moon(caplog):
+    class OnPrototypes(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            return net[-1](torch.ones(1, 8)).square().mean()
+
+    net = nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.ReLU(), nn.Linear(8, 10))
+    history = rc.run_sync(moon.app(net, "digits", objective=OnPrototypes(), **SMALL), engine="sim")
+    assert history.last("clients") == 3 and "MOON" not in caplog.text
+
+
 class Clip(Objective):
     def adjust_gradients(self, parameters, context):
         nn.utils.clip_grad_norm_(parameters.values(), 0.1)

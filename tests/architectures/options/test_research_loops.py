@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -112,3 +113,58 @@ class Assigning(Objective):
 def test_erasing_the_state_of_a_packaged_objective_gets_a_warning(builder, options, key, caplog):
     run(builder, **options)
     assert f"removed {key!r} from context.state" in caplog.text if key else "context.state" not in caplog.text
+
+
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.integration)])
+def test_new_iterators_give_the_batches_of_one_pass_also_with_workers_and_a_short_batch(workers):
+    def train(net, loader, context):
+        first = [next(iter(loader))[0] for _ in range(len(loader))]
+        plain(net, [(first[0], first[0].argmax(1))], context)
+        return {"distinct": len(torch.cat(first).unique(dim=0))}
+
+    data = DataLoader(TensorDataset(X[:35], X[:35].argmax(1)), 8, shuffle=True, num_workers=workers)
+    app = fedavg.app(TorchModel(nn.Linear(4, 4), train=train), [data], test=PARTS[0], rounds=1, local_steps=5)
+    assert rc.run_sync(app, engine="sim").last("train_distinct") == 35
+
+
+class Stored(torch.utils.data.Dataset):
+    def __init__(self, kind):
+        self.targets = self.target = kind([1] * len(X))
+
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, index):
+        return X[index], int(self.targets[index])
+
+
+def count_ones(data, change):
+    def train(net, loader, context):
+        change(loader.dataset)
+        plain(net, loader, context)
+        return {"ones": sum(int(y.sum()) for _, y in loader), "stored": len(loader.dataset.target)}
+
+    app = fedavg.app(TorchModel(nn.Linear(4, 4), train=train), data, clients=2, test=PARTS[0], rounds=1)
+    history = rc.run_sync(app, engine="sim")
+    return history.last("train_ones"), history.last("train_stored")
+
+
+@pytest.mark.parametrize("kind", [list, torch.tensor, np.array])
+def test_labels_that_a_loop_assigns_to_its_partition_reach_its_loader_only(kind, caplog):
+    def flip(part):
+        labels = part.targets
+        labels[0] = 0
+        part.targets = labels
+
+    data = Stored(kind)
+    assert count_ones(data, flip) == (39, 40)
+    assert sum(data.targets) == len(X) and "in place" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", [list, torch.tensor, np.array])
+def test_a_write_to_the_labels_of_a_partition_gets_a_warning(kind, caplog):
+    def flip(part):
+        part.targets[0] = 0
+
+    assert count_ones(Stored(kind), flip) == (40, 40)
+    assert "changes loader.dataset.targets in place" in caplog.text

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
+
 import numpy as np
 import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from rolecall.learn import ArrayDataset, hold_out, shard
+from rolecall.learn import ArrayDataset, hold_out, mapped, shard
 
 LABELS = np.repeat([3, 1, 4, 0, 2], 400)
 POSITIONS = np.arange(len(LABELS), dtype=np.float32)[:, None]
@@ -30,3 +32,25 @@ def test_a_client_holds_out_the_same_samples_each_time():
 def test_the_split_of_shuffled_data_depends_on_the_seed_of_hold_out_alone():
     part = shard(ArrayDataset(POSITIONS, np.random.default_rng(0).permutation(LABELS)), "iid", 7, 100, 1)
     assert np.array_equal(hold_out(part).held_out.x, hold_out(ArrayDataset(part.x, part.y)).held_out.x)
+
+
+@pytest.mark.parametrize("change", [copy.deepcopy, mapped])
+def test_a_copy_of_a_partition_holds_out_the_same_samples(change):
+    part = shard(ArrayDataset(POSITIONS, LABELS), "iid", 7, 100, 1)
+    assert np.array_equal(hold_out(part).held_out.x, hold_out(change(part)).held_out.x)
+
+
+def test_a_partition_does_not_read_targets_that_are_loaded_on_demand():
+    class Masks(torch.utils.data.Dataset):
+        reads = 0
+
+        def __len__(self):
+            return 10
+
+        def __getitem__(self, index):
+            Masks.reads += 1
+            return np.zeros((10, 4, 4))[index]
+
+    data = Masks()
+    data.targets = Masks()
+    assert len(shard(data, "iid", 0, 2)) == 5 and Masks.reads == 0

@@ -254,3 +254,8 @@ def test_dirichlet_spreads_small_classes_evenly_beside_a_large_one():
     labels = np.concatenate([np.repeat(np.arange(1, 101), 6), np.zeros(20_000, int)])
     counts = [[np.sum(labels[part] > 0) for part in partition("dirichlet(10)", labels, 20, seed)] for seed in range(30)]
     np.testing.assert_allclose(np.mean(counts, axis=0), 30, atol=4)
+
+
+def test_a_function_may_return_a_dict_of_sets():
+    data = ArrayDataset(np.arange(4.0)[:, None], [0, 1, 0, 1])
+    assert shard(data, lambda *_: {0: {3, 0}, 1: {2, 1}}, 0, 2).x.ravel().tolist() == [0, 3]

@@ -50,7 +50,9 @@ class ArrayDataset:
     `rolecall.learn.hold_out`. Raises `CallerError` if the lengths differ.
     """
 
-    __slots__ = ("__weakref__", "classes", "held_out", "legend", "name", "users", "x", "y")
+    __slots__ = ("__weakref__", "_split_key", "classes", "held_out", "legend", "name", "users", "x", "y")
+    _split_key: int
+    """What `hold_out` adds to its seed; only `shard` sets it, and only for data that are ordered by class."""
 
     def __init__(
         self,

@@ -53,7 +53,7 @@ _COMPARED_ITEMS: Final = 1_000
 _get_plain: Final = per_run(WeakValueDictionary[int, Any])
 """The user's datasets, by `id`, that were found to hold nothing but their `x` and `y`."""
 _get_labels: Final = per_run(WeakKeyDictionary["ItemDataset", Array])
-_BY_SAMPLE: Final = ("targets", "labels", "data", "samples", "imgs", "x", "y", "X", "Y")
+BY_SAMPLE: Final = ("targets", "target", "labels", "data", "samples", "imgs", "x", "y", "X", "Y")
 """Usual names of the attributes of a data set that have a value for each sample."""
 OWN_LOOPS: Final = "give TorchModel train= and evaluate=, functions of (module, loader, context)"
 _LOADING: Final = (
@@ -204,12 +204,6 @@ class ItemDataset:
         labels = _labels(self._items)
         return None if labels is None else labels[self._indices]
 
-    def _find_stored_classes(self) -> Array | None:
-        """Return `find_stored_labels()`, but without reading a table's column of sequences, which can be large."""
-        features = self._items.features if is_hugging(self._items, "Dataset") else {}
-        is_nested = any(getattr(features[name], "dtype", "list") == "list" for name in LABELS if name in features)
-        return None if is_nested else self.find_stored_labels()
-
     @property
     def partition_labels(self) -> Array:
         """The labels that a partition goes by: the stored ones where possible, since it covers all clients' items."""
@@ -256,7 +250,7 @@ class ItemDataset:
         if inspect.ismethod(found) or name in ("dataset", "datasets", "tensors"):
             raise AttributeError(f"{self.name}.{name} refers to all samples, not this client's. Read its items.")
         is_array = getattr(found, "ndim", 0) > 0
-        if not (is_array or isinstance(found, list | tuple)) or len(found) != len(items) or name not in _BY_SAMPLE:
+        if not (is_array or isinstance(found, list | tuple)) or len(found) != len(items) or name not in BY_SAMPLE:
             return found
         return getattr(found, "iloc", found)[indices] if is_array else [found[at] for at in indices]
 
@@ -499,6 +493,22 @@ def _list_parts(items: Any) -> list[Any]:
     inner = items.datasets if is_of_torch(items, "ConcatDataset") else ()
     inner = [items.dataset] if is_of_torch(items, "Subset") else inner
     return [items, *(part for each in inner for part in _list_parts(each))]
+
+
+def find_scalar_labels(data: ItemDataset) -> Array | None:
+    """Return the stored labels if each is a number or a text; others, such as masks, can be large or slow to load."""
+    for part in _list_parts(data.items):
+        if is_hugging(part, "Dataset"):
+            kinds = {type(part.features[name]).__name__ for name in LABELS if name in part.features}
+            is_scalar = kinds <= {"ClassLabel", "Value"}
+        elif isinstance(stored := getattr(part, "targets", None), list | tuple):
+            is_scalar = all(isinstance(label, int | float | str | np.number) for label in stored)
+        else:
+            stored = part.tensors[-1] if is_of_torch(part, "TensorDataset") else stored
+            is_scalar = stored is None or getattr(stored, "ndim", None) == 1
+        if not is_scalar:
+            return None
+    return data.find_stored_labels()
 
 
 def _returns_stored_labels(items: Any) -> bool:

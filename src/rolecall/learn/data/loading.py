@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, overload
+from typing import Any, Literal, TypeAlias, cast, overload
 from weakref import ref
 
 import numpy as np
@@ -19,7 +19,7 @@ from rolecall.core.elements import copies_only
 from rolecall.core.errors import ConfigError, DataError, nearest
 from rolecall.core.randomness import seed_for
 from rolecall.learn.data.dataset import ArrayDataset, Dataset, Indices, class_labels, is_regression
-from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of
+from rolecall.learn.data.items import AnyDataset, ItemDataset, dataset_of, find_scalar_labels
 from rolecall.learn.data.partitioning import Partition, feature_noise, own_partition, unsorted_parts
 from rolecall.learn.data.sources import (
     ENVIRONMENT,
@@ -32,7 +32,7 @@ from rolecall.learn.data.sources import (
     where_fashion_mnist,
     where_mnist,
 )
-from rolecall.learn.data.views import SPLIT_KEYS, part_of
+from rolecall.learn.data.views import part_of
 
 __all__ = ("DatasetInfo", "datasets", "load", "register", "shard", "test_set")
 
@@ -159,7 +159,7 @@ def shard(
     found: Dataset = part_of(whole, indices if callable(partition) else np.sort(indices))
     found = feature_noise(found, partition, index, of, seed)
     if of > 1 and _is_ordered_by_class(ref(whole)):  # else all would hold out the same positions, and so classes
-        SPLIT_KEYS[found] = seed_for(seed, "held out", index)
+        cast(Any, found)._split_key = seed_for(seed, "held out", index)
     return found
 
 
@@ -167,10 +167,7 @@ def shard(
 def _is_ordered_by_class(data: ref[Any]) -> bool:
     """Return whether the stored label changes from sample to sample far less often than it would after a shuffle."""
     whole: Any = data()
-    try:
-        stored = whole.y if isinstance(whole, ArrayDataset) else whole._find_stored_classes()
-    except (TypeError, ValueError):  # `targets` may be anything, such as lists of boxes
-        return False
+    stored = whole.y if isinstance(whole, ArrayDataset) else find_scalar_labels(whole)
     if stored is None or stored.size != len(whole) or (labels := class_labels(stored)) is None:
         return False
     shares = np.unique(labels, return_counts=True)[1] / len(labels)

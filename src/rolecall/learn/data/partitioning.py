@@ -87,10 +87,11 @@ def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: 
     where = f"partition {getattr(function, '__qualname__', type(function).__name__)!r}"
     _require_enough(where, len(data), parts)
     with PrivateRandom.of_purpose(seed, parts).drawing(once=True):  # every process must find the same parts
-        given = list(function(data, parts, np.random.default_rng([python_number(seed) % 2**64, parts])))
+        result: Any = function(data, parts, np.random.default_rng([python_number(seed) % 2**64, parts]))
+        given = list(result.values() if isinstance(result, Mapping) else result)
     if len(given) != parts:
         raise ConfigError(where, f"it returned {len(given)} parts for {parts} clients", hint="Return one for each")
-    found = [to_numpy(part) for part in given]
+    found = [to_numpy(sorted(part) if isinstance(part, set) else part) for part in given]
     for number, part in enumerate(found, 1):
         if not part.size:
             raise ConfigError(where, f"client {number} gets no sample", hint="Give each at least one")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import count
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
-from weakref import WeakKeyDictionary
 
 import numpy as np
 import numpy.typing as npt
@@ -27,8 +26,6 @@ __all__ = ("batches", "hold_out", "label_histogram", "mapped", "sample")
 
 Order: TypeAlias = Literal["shuffled", "sequential", "replacement"]
 _ORDERS = ("shuffled", "sequential", "replacement")
-SPLIT_KEYS = WeakKeyDictionary[Dataset, int]()
-"""A number that `hold_out` adds to its seed, for the partitions that `shard` has made of data ordered by class."""
 
 
 def mapped(
@@ -53,6 +50,8 @@ def mapped(
         name=getattr(data, "name", type(data).__name__),
         held_out=None if held_out is None else mapped(held_out, x=x, y=y),
     )
+    if hasattr(data, "_split_key"):
+        found._split_key = data._split_key
     if isinstance(data, ArrayDataset):
         found.legend = data.legend
         if data.legend:  # the functions may have reordered columns or renumbered classes
@@ -94,7 +93,7 @@ def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset:
         raise CallerError(f"hold_out: the share is {share}. It must be between 0 and 1.")
     most = len(data) - 1
     count = max(min(1, most), min(most, round(share * len(data))))
-    key = SPLIT_KEYS.get(data, 0) if isinstance(data, ArrayDataset | ItemDataset) else 0
+    key = getattr(data, "_split_key", 0)  # see `shard`
     order = np.random.default_rng((python_number(seed) + key) % 2**64).permutation(len(data))
     if isinstance(data, ItemDataset) and len(np.unique(data.resolve_indices()[1])) < len(data):
         problem = f"dataset {data.name!r} repeats samples, so clients may train on those that they are tested on"

@@ -38,7 +38,7 @@ class HeadWatch:
         self._module = module
         self._head = head
         self._inputs: dict[str, Any] = {}
-        self._kept: dict[int, dict[str, Any]] = {}
+        self._kept: dict[int, tuple[dict[str, Any], set[str]]] = {}
         self._producers: dict[object, str] = {}
         self._is_time_major: bool | None = None
         self._repeated: set[str] = set()
@@ -86,15 +86,16 @@ class HeadWatch:
 
     def keep_pass(self, outputs: Any) -> None:
         """Remember that the last forward pass has given `outputs`, since other penalties may make further passes."""
-        self._kept = {id(outputs): dict(self._inputs)}
+        self._kept = {id(outputs): (dict(self._inputs), set(self._repeated))}
 
     def read_input(self, outputs: Any) -> torch.Tensor:
         """Return the input of the head in the forward pass that has given `outputs`."""
         hint = "Give head= the layer whose input is the representation; if there is none, add an nn.Identity for it"
-        features = self._kept.get(id(outputs), self._inputs).get(self.find(outputs, hint))
+        inputs, repeated = self._kept.pop(id(outputs), (self._inputs, self._repeated))
+        features = inputs.get(self.find(outputs, hint))
         if not isinstance(features, torch.Tensor):
             raise ConfigError("head", f"`forward` does not call {self._head!r} with a tensor in each batch", hint=hint)
-        if self._head in self._repeated:
+        if self._head in repeated:
             cure = "Pass the whole representation through an nn.Identity, and give that as head="
             warn_once(f"MOON: `forward` calls {self._head!r} several times, and only its last input counts. {cure}.")
         return features

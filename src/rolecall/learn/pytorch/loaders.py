@@ -7,10 +7,10 @@ given, so all that rolecall adds (the order, cancellation) is in the sampler.
 from __future__ import annotations
 
 import copy
+import operator
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, partial
-from itertools import islice
 from typing import Any, Final, Self, cast
 from weakref import WeakKeyDictionary
 
@@ -27,7 +27,7 @@ from rolecall.core.randomness import apply_draw_key, lend
 from rolecall.core.scalars import python_number
 from rolecall.learn.data.dataset import Dataset, Indices, to_numpy
 from rolecall.learn.data.hugging import is_hugging
-from rolecall.learn.data.items import ItemDataset
+from rolecall.learn.data.items import BY_SAMPLE, ItemDataset
 from rolecall.learn.data.streams import SampleStream
 from rolecall.learn.pytorch.batching import Epoch
 from rolecall.learn.pytorch.devices import CPU
@@ -53,9 +53,9 @@ def make_loader(
     chosen = None
     if not callable(batches):
         chosen = np.concatenate(batches)
-        batches = _repeat(
-            np.split(np.arange(len(chosen)), np.cumsum([len(batch) for batch in batches[:-1]], dtype=int))
-        )
+        is_shuffled = not isinstance(data, ItemDataset) or data.loading.get("shuffle", True)
+        cuts = np.cumsum([len(batch) for batch in batches[:-1]], dtype=int)
+        batches = partial(_rotate, np.split(np.arange(len(chosen)), cuts), int(is_shuffled))
     options: dict[str, Any] = {}
     if isinstance(data, ItemDataset):
         options = {name: value for name, value in data.loading.items() if name not in ("batch_size", "shuffle")}
@@ -67,8 +67,7 @@ def make_loader(
         guard_reads(data.items)
     else:
         dataset = ArraySamples(data, module, chosen)
-    is_shuffled = not isinstance(data, ItemDataset) or data.loading.get("shuffle", True)
-    sampler = EpochSampler(batches, continues=chosen is not None and is_shuffled)
+    sampler = EpochSampler(batches)
     *full, last = sampler.sizes
     options["drop_last"] = options.get("drop_last", False) and last == batch_size
     generator = torch.Generator().manual_seed(apply_draw_key(python_number(seed)) % 2**63)
@@ -98,32 +97,31 @@ def warn_of_other_epochs(loader: DataLoader[Any], epochs: int, steps: int) -> No
         warn_once(f"TorchModel: {problem}. Samples and simulated time follow the latter, so loop over it.")
 
 
-def _repeat(batches: Sequence[Indices]) -> Epoch:
-    return lambda epoch: batches
+def _rotate(batches: list[Indices], shift: int, epoch: int) -> list[Indices]:
+    """Return the batches of a pass, which begins `shift` later than the last, as `next(iter(loader))` expects."""
+    first = shift * epoch % len(batches)
+    return batches[first:] + batches[:first]
 
 
 class EpochSampler(Sampler[int]):
-    """The samples of one epoch after the other; it stops between two batches when the role that trains is cancelled.
+    """The samples of one epoch after the other; it stops between two batches when the role that trains is cancelled."""
 
-    With `continues`, a pass begins where the last has stopped, so that `next(iter(loader))` gives one batch after
-    another although all epochs are the same.
-    """
-
-    def __init__(self, epoch: Epoch, *, continues: bool = False) -> None:
-        self._continues, self._yielded = continues, 0
+    def __init__(self, epoch: Epoch) -> None:
         self._epoch, self.passes, self._first = epoch, 0, epoch(0)
         self.sizes = [len(batch) for batch in self._first]
 
     def __iter__(self) -> Iterator[int]:
+        for batch in self.iterate_batches():
+            yield from batch
+
+    def iterate_batches(self) -> Iterator[list[int]]:
+        """Yield the batches of the next pass."""
         batches = self._epoch(self.passes) if self.passes else self._first
         self.passes += 1
-        if self._continues and self._yielded:
-            batches = np.split(np.roll(np.concatenate(batches), -self._yielded), np.cumsum(self.sizes[:-1], dtype=int))
         for batch in batches:
-            self._yielded += len(batch)
             stop_if_cancelled()
             lend()  # the generators of random numbers, to threads that wait for them
-            yield from batch.tolist()
+            yield batch.tolist()
 
     def __len__(self) -> int:
         return sum(self.sizes)
@@ -134,11 +132,8 @@ class _UnevenBatches(BatchSampler):
 
     def __iter__(self) -> Iterator[list[int]]:
         if not isinstance(self.sampler, EpochSampler):  # a library has replaced it
-            yield from super().__iter__()
-            return
-        indices = iter(self.sampler)
-        for size in self.sampler.sizes:
-            yield list(islice(indices, size))
+            return super().__iter__()
+        return self.sampler.iterate_batches()
 
     def __len__(self) -> int:
         return len(self.sampler.sizes) if isinstance(self.sampler, EpochSampler) else super().__len__()
@@ -242,7 +237,7 @@ class ClientSubset(Subset[Any]):
 
     def __init__(self, data: ItemDataset) -> None:
         items, indices = data.resolve_indices()
-        vars(self).update(dataset=items, indices=indices.tolist(), _data=data)
+        vars(self).update(dataset=items, indices=indices.tolist(), _data=data, _copies={})
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # copies look for such names before they have `_data`
@@ -250,13 +245,52 @@ class ClientSubset(Subset[Any]):
         if name == "set_epoch" and hasattr(self.dataset, name):
             self.dataset = copy.copy(self.dataset)
             return getattr(self.dataset, name)
-        return self._data.attribute(name)
+        if name not in BY_SAMPLE:
+            return self._data.attribute(name)
+        if name not in self._copies:
+            self._copies[name] = self._data.attribute(name)
+        return self._copies[name]
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in ("dataset", "indices"):
             self.dataset = copy.copy(self.dataset)
-            setattr(self.dataset, name, value)
+            setattr(self.dataset, name, self._spread(name, value) if name in BY_SAMPLE else value)
+            self._copies.pop(name, None)
         vars(self)[name] = value
+
+    def _spread(self, name: str, values: Any) -> Any:
+        """Return a copy of the whole data set's attribute with `values` at the client's samples, if they are such."""
+        whole: Any = getattr(self.dataset, name, None)
+        sizes = [len(each) if _is_sequence(each) else None for each in (whole, values)]
+        if sizes != [len(cast(Any, self.dataset)), len(self)]:
+            return values
+        is_alike = type(values) is type(whole) and isinstance(whole, np.ndarray | torch.Tensor)
+        if is_alike and (values.dtype, values.shape[1:]) == (whole.dtype, whole.shape[1:]):
+            found = whole.clone() if isinstance(whole, torch.Tensor) else whole.copy()
+            found[self.indices] = values
+            return found
+        found = list(whole)
+        for at, value in zip(self.indices, values, strict=True):
+            found[at] = value
+        return found
+
+    def _warn_of_writes(self) -> None:
+        """Warn if an attribute that was cut to the client's samples has been changed, which the items do not follow."""
+        for name, given in self._copies.items():
+            stored = self._data.attribute(name)
+            if given is not stored and not _are_equal(given, stored):
+                problem = f"Your function changes loader.dataset.{name} in place, but that is a copy"
+                warn_once(f"{problem}. To change the samples, assign it afterwards: loader.dataset.{name} = values.")
+
+
+def _is_sequence(value: Any) -> bool:
+    return isinstance(value, list) or getattr(value, "ndim", 0) > 0
+
+
+def _are_equal(first: Any, second: Any) -> bool:
+    if isinstance(first, list):
+        return len(first) == len(second) and all(map(operator.is_, first, second))
+    return not isinstance(first, np.ndarray | torch.Tensor) or to_numpy(first).tobytes() == to_numpy(second).tobytes()
 
 
 class _StreamSamples(TorchData[Any]):

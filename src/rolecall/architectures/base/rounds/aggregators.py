@@ -35,6 +35,7 @@ from rolecall.learn.merging import (
     Weighting,
     apply_rule,
     keep_parts,
+    match_layout,
     step_trained,
     update_fault,
     warn_of_changed_constants,
@@ -117,6 +118,12 @@ def check_own_merge(role: rc.Role, sent: Mapping[rc.RoleId, object], merged: Ten
     return merged
 
 
+def _keep_parts(update: learn.Update, params: Tensors) -> learn.Update:
+    """Return an update with the parts of the model, which it lacks if an override has rebuilt it from a dict."""
+    found = keep_parts(update.params, params)
+    return update if found is update.params else msgspec.structs.replace(update, params=found)
+
+
 class UpdateAggregator(_Combiner):
     """Merges updates with an aggregation rule, and applies the server optimizer.
 
@@ -134,7 +141,7 @@ class UpdateAggregator(_Combiner):
         """Return the next model, given the updates of a round that began with `params`."""
         updates = await load_adapter("services:screen")(self, updates, params)
         rule = choose_rule(self, self.rule, len(updates), _count_expected(self))
-        merged = await self.compute(apply_rule, rule, list(updates.values()), cost=0)
+        merged = await self.compute(apply_rule, rule, [_keep_parts(each, params) for each in updates.values()], cost=0)
         samples = sum(update.samples for update in updates.values())
         merged = await transform_change(self, "on_result", merged, params, round=self._round, samples=samples)
         state = self.state.optimizer = resume_optimizer(self, self.state, self.state.optimizer)
@@ -165,7 +172,7 @@ class CollectiveAggregator(UpdateAggregator):
     @rc.service
     async def aggregate(self, updates: dict[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Merge the updates of a round that began with `params`, in the order of `updates`."""
-        return check_own_merge(self, updates, await self.merged(updates, params))
+        return check_own_merge(self, updates, match_layout(await self.merged(updates, params), params))
 
     @rc.service
     async def expect_updates(self, count: int) -> None:
@@ -208,7 +215,7 @@ class LayeredCollectiveAggregator(UpdateAggregator, Learner, TreeHead):
                 params = keep_parts(await self.prepare_download(params, child_round), params)
                 with self._skipping_empty_round(child_round):
                     updates = await self._collect_updates(params, child_round)
-                    params = check_own_merge(self, updates, await self.merged(updates, params))
+                    params = check_own_merge(self, updates, match_layout(await self.merged(updates, params), params))
                     self._require_server_transforms()
                     require_transformed(self, "on_result", reset=True)
                     samples, means = sum(each.samples for each in updates.values()), mean_metrics(updates.values())
