@@ -290,12 +290,15 @@ class Bulyan:
         return np.asarray(np.take_along_axis(rows, nearest_first[: len(rows) - 2 * self.faulty], axis=0).mean(axis=0))
 
 
-def apply_rule(rule: Rule, updates: Sequence[Update]) -> Tensors:
-    """Return the result of a rule; raise `CallerError` if a user's rule turns finite updates into NaN or infinity."""
+def apply_rule(rule: Rule, updates: Sequence[Update], like: Tensors | None = None) -> Tensors:
+    """Return the result of a rule; raise `CallerError` if a user's rule turns finite updates into NaN or infinity.
+
+    `like` is the model, if the updates may have other dtypes.
+    """
     models = [update.params for update in updates]
     result = call_part(rule, _OWN_GENERATOR, rule, updates)
     if not is_packaged(rule):
-        result = match_layout(result, models[0]) if models else result
+        result = match_layout(result, like or models[0]) if models else result
         _require_finite(rule, result, models)
         warn_of_changed_constants(getattr(rule, "__name__", type(rule).__name__), result, models)
     return keep_parts(result, models[0] if models else None)
@@ -446,6 +449,9 @@ def _require_three(rule: str, updates: Sequence[Update]) -> None:
 # ---------------------------------------------------------------------------------------------------- server optimizers
 
 
+_NORM_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+
+
 class OptimizerState(msgspec.Struct, frozen=True):
     """The state of a server optimizer: the steps taken, the momentum and the second moment."""
 
@@ -476,10 +482,10 @@ def step_trained(
     if type(state) not in (OptimizerState, type(None)):
         cure = "Keep further values in attributes, and give the optimizer state_dict() and load_state_dict()"
         warn_once(f"{where} returns a {type(state).__name__}, but checkpoints hold only an OptimizerState. {cure}.")
-    if isinstance(moved, Tensors) and not is_packaged(optimizer):
-        if len(moved) > len(trained[0]) and all(name in moved for name in trained[0]):
-            moved = moved.select({name: name for name in trained[0]})  # a `state_dict()` has outdated statistics too
-        moved = match_layout(moved, trained[0])
+    if isinstance(moved, Tensors) and moved.spec != trained[0].spec:
+        # The optimizer has not seen the statistics of BatchNorm, so those in its module's `state_dict()` are outdated.
+        names = {name: name for name in moved if name in trained[0] or not name.endswith(_NORM_STATISTICS)}
+        moved = match_layout(moved.select(names), mean.select(names))
     return mean.replace(_require_finite(optimizer, moved, [params, mean])), state
 
 

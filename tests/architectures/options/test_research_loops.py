@@ -162,8 +162,11 @@ def test_labels_that_a_loop_assigns_to_its_partition_reach_its_loader_only(kind,
 
 
 @pytest.mark.parametrize("kind", [list, torch.tensor, np.array])
-def test_a_write_to_the_labels_of_a_partition_gets_a_warning(kind, caplog):
+@pytest.mark.parametrize("assigns_first", [False, True])
+def test_a_write_to_the_labels_of_a_partition_gets_a_warning(kind, assigns_first, caplog):
     def flip(part):
+        if assigns_first:
+            part.targets = np.asarray(part.targets)
         part.targets[0] = 0
 
     assert count_ones(Stored(kind), flip) == (40, 40)

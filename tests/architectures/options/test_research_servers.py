@@ -76,3 +76,30 @@ def test_updates_that_an_aggregator_rebuilds_keep_their_parts(count):
 
     options = {"rule": Krum(1), "partition": "dirichlet(0.5)"}
     torch.testing.assert_close(run(aggregator=Rebuilding, **options), run(**options), atol=0, rtol=0)
+
+
+def test_a_rule_may_get_integers_from_an_aggregator_and_return_floats():
+    def vote(updates):
+        return rc.Tensors({name: sum(each.params[name] for each in updates) / 100 for name in updates[0].params})
+
+    class Signs(fedavg.Aggregator):
+        async def merged(self, updates, params):
+            changes = {who: (each.params - params).torch() for who, each in updates.items()}
+            signs = {who: {name: each.sign().char() for name, each in own.items()} for who, own in changes.items()}
+            sent = {who: replace(updates[who], params=rc.Tensors(own)) for who, own in signs.items()}
+            return params + await super().merged(sent, params)
+
+    moved = run(has_norm=False, aggregator=Signs, rule=vote)["3.bias"] - make_net(False)[3].bias
+    assert moved.any()
+    torch.testing.assert_close(moved, (moved * 100).round() / 100)
+
+
+def test_a_server_optimizer_may_set_a_mask():
+    class Pruning:
+        def step(self, params, mean, state):
+            return mean | rc.Tensors({"mask": torch.tensor([1.0, 0.0])}), state
+
+    net = make_net(False)
+    net.register_buffer("mask", torch.ones(2))
+    history = rc.run_sync(fedavg.app(net, "digits", clients=2, rounds=1, optimizer=Pruning()), engine="sim")
+    assert history.final["mask"].tolist() == [1, 0]

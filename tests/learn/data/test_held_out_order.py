@@ -16,11 +16,15 @@ POSITIONS = np.arange(len(LABELS), dtype=np.float32)[:, None]
 
 
 @pytest.mark.parametrize(
-    "data", [ArrayDataset(POSITIONS, LABELS), TensorDataset(*map(torch.tensor, (POSITIONS, LABELS)))]
+    "data",
+    [
+        ArrayDataset(POSITIONS, LABELS),
+        *(TensorDataset(torch.tensor(POSITIONS), torch.tensor(y)) for y in (LABELS, LABELS[:, None])),
+    ],
 )
 def test_the_clients_together_test_all_classes_alike(data):
     tested = np.concatenate([np.asarray(hold_out(shard(data, "iid", at, 100, 1)).held_out.y) for at in range(100)])
-    np.testing.assert_allclose(np.bincount(tested), 80, atol=30)  # about four standard deviations
+    np.testing.assert_allclose(np.bincount(tested.ravel()), 80, atol=30)  # about four standard deviations
 
 
 def test_a_client_holds_out_the_same_samples_each_time():

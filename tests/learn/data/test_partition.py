@@ -258,4 +258,4 @@ def test_dirichlet_spreads_small_classes_evenly_beside_a_large_one():
 
 def test_a_function_may_return_a_dict_of_sets():
     data = ArrayDataset(np.arange(4.0)[:, None], [0, 1, 0, 1])
-    assert shard(data, lambda *_: {0: {3, 0}, 1: {2, 1}}, 0, 2).x.ravel().tolist() == [0, 3]
+    assert shard(data, lambda *_: {1: {2, 1}, 0: {3, 0}}, 0, 2).x.ravel().tolist() == [0, 3]

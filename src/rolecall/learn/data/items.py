@@ -502,10 +502,10 @@ def find_scalar_labels(data: ItemDataset) -> Array | None:
             kinds = {type(part.features[name]).__name__ for name in LABELS if name in part.features}
             is_scalar = kinds <= {"ClassLabel", "Value"}
         elif isinstance(stored := getattr(part, "targets", None), list | tuple):
-            is_scalar = all(isinstance(label, int | float | str | np.number) for label in stored)
+            is_scalar = all(isinstance(label, int | float | str) or getattr(label, "ndim", 1) == 0 for label in stored)
         else:
             stored = part.tensors[-1] if is_of_torch(part, "TensorDataset") else stored
-            is_scalar = stored is None or getattr(stored, "ndim", None) == 1
+            is_scalar = stored is None or (hasattr(stored, "ndim") and tuple(stored.shape[1:]) in ((), (1,)))
         if not is_scalar:
             return None
     return data.find_stored_labels()

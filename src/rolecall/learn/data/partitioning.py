@@ -88,7 +88,10 @@ def own_partition(function: Callable[..., Sequence[Any]], data: Dataset, parts: 
     _require_enough(where, len(data), parts)
     with PrivateRandom.of_purpose(seed, parts).drawing(once=True):  # every process must find the same parts
         result: Any = function(data, parts, np.random.default_rng([python_number(seed) % 2**64, parts]))
-        given = list(result.values() if isinstance(result, Mapping) else result)
+        given = list(result)
+    if isinstance(result, Mapping):
+        is_numbered = all(isinstance(python_number(key), int) for key in given)
+        given = [result[key] for key in (sorted(given) if is_numbered else given)]
     if len(given) != parts:
         raise ConfigError(where, f"it returned {len(given)} parts for {parts} clients", hint="Return one for each")
     found = [to_numpy(sorted(part) if isinstance(part, set) else part) for part in given]

@@ -21,7 +21,7 @@ from rolecall.learn.metrics import as_number, metrics_fault
 from rolecall.learn.model import TrainingContext
 from rolecall.learn.pytorch.internals import count_writes, name_parameters
 from rolecall.learn.pytorch.lightning import is_lightning_module
-from rolecall.learn.pytorch.loaders import ClientSubset
+from rolecall.learn.pytorch.loaders import warn_of_changed_labels
 from rolecall.learn.pytorch.module_pool import WorkingCopy
 from rolecall.learn.pytorch.optimizers import Steering
 from rolecall.learn.pytorch.residence import copy_values
@@ -90,8 +90,7 @@ def measured_by(
         cause = f"{option}= raised StopIteration, and its loader has {len(loader)} batch{'es' * (len(loader) != 1)}"
         cure = "Read no more than len(loader), which is `local_steps` where a round is a number of steps"
         raise CallerError(f"TorchModel: {cause}. {cure}.") from error
-    if isinstance(loader.dataset, ClientSubset):
-        loader.dataset._warn_of_writes()  # pyright: ignore[reportPrivateUsage]
+    warn_of_changed_labels(loader)
     if found is None:
         return {}
     if isinstance(found, list) and len(found) == 1 and isinstance(found[0], Mapping):  # of Lightning's Trainer.test

@@ -7,7 +7,6 @@ given, so all that rolecall adds (the order, cancellation) is in the sampler.
 from __future__ import annotations
 
 import copy
-import operator
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, partial
@@ -36,6 +35,7 @@ from rolecall.learn.pytorch.internals import as_only_worker
 from rolecall.learn.pytorch.reading import BatchReader
 
 _END: Final = object()
+_LABEL_NAMES: Final = ("targets", "target", "labels", "y")
 _get_copies: Final = per_run(WeakKeyDictionary[ItemDataset, tuple[Any, dict[str, Any]]])
 """The copy of a client's data set that has `targets`, and the attributes that it last took from the original."""
 _COLLATED: Final[set[str]] = set()
@@ -67,7 +67,8 @@ def make_loader(
         guard_reads(data.items)
     else:
         dataset = ArraySamples(data, module, chosen)
-    sampler = EpochSampler(batches)
+    # Workers read ahead, so whether they have finished a pass says nothing about the loop.
+    sampler = EpochSampler(batches, repeats=chosen is not None and not options.get("num_workers"))
     *full, last = sampler.sizes
     options["drop_last"] = options.get("drop_last", False) and last == batch_size
     generator = torch.Generator().manual_seed(apply_draw_key(python_number(seed)) % 2**63)
@@ -98,15 +99,19 @@ def warn_of_other_epochs(loader: DataLoader[Any], epochs: int, steps: int) -> No
 
 
 def _rotate(batches: list[Indices], shift: int, epoch: int) -> list[Indices]:
-    """Return the batches of a pass, which begins `shift` later than the last, as `next(iter(loader))` expects."""
+    """Return the batches of an epoch, which begins `shift` later than the last, as `next(iter(loader))` expects."""
     first = shift * epoch % len(batches)
     return batches[first:] + batches[:first]
 
 
 class EpochSampler(Sampler[int]):
-    """The samples of one epoch after the other; it stops between two batches when the role that trains is cancelled."""
+    """The samples of one epoch after the other; it stops between two batches when the role that trains is cancelled.
 
-    def __init__(self, epoch: Epoch) -> None:
+    With `repeats`, only a pass that is left unfinished leads to the next epoch.
+    """
+
+    def __init__(self, epoch: Epoch, *, repeats: bool = False) -> None:
+        self._repeats, self._repeated = repeats, 0
         self._epoch, self.passes, self._first = epoch, 0, epoch(0)
         self.sizes = [len(batch) for batch in self._first]
 
@@ -116,9 +121,10 @@ class EpochSampler(Sampler[int]):
 
     def iterate_batches(self) -> Iterator[list[int]]:
         """Yield the batches of the next pass."""
-        batches = self._epoch(self.passes) if self.passes else self._first
+        batches = self._epoch(self.passes - self._repeated) if self.passes else self._first
         self.passes += 1
         for batch in batches:
+            self._repeated += self._repeats and batch is batches[-1]
             stop_if_cancelled()
             lend()  # the generators of random numbers, to threads that wait for them
             yield batch.tolist()
@@ -237,7 +243,7 @@ class ClientSubset(Subset[Any]):
 
     def __init__(self, data: ItemDataset) -> None:
         items, indices = data.resolve_indices()
-        vars(self).update(dataset=items, indices=indices.tolist(), _data=data, _copies={})
+        vars(self).update(dataset=items, indices=indices.tolist(), _data=data, _watched={})
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # copies look for such names before they have `_data`
@@ -245,18 +251,14 @@ class ClientSubset(Subset[Any]):
         if name == "set_epoch" and hasattr(self.dataset, name):
             self.dataset = copy.copy(self.dataset)
             return getattr(self.dataset, name)
-        if name not in BY_SAMPLE:
-            return self._data.attribute(name)
-        if name not in self._copies:
-            self._copies[name] = self._data.attribute(name)
-        return self._copies[name]
+        self._warn_of_write(name)
+        return self._watch(name, self._data.attribute(name))
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in ("dataset", "indices"):
             self.dataset = copy.copy(self.dataset)
             setattr(self.dataset, name, self._spread(name, value) if name in BY_SAMPLE else value)
-            self._copies.pop(name, None)
-        vars(self)[name] = value
+        vars(self)[name] = self._watch(name, value)
 
     def _spread(self, name: str, values: Any) -> Any:
         """Return a copy of the whole data set's attribute with `values` at the client's samples, if they are such."""
@@ -274,23 +276,33 @@ class ClientSubset(Subset[Any]):
             found[at] = value
         return found
 
-    def _warn_of_writes(self) -> None:
-        """Warn if an attribute that was cut to the client's samples has been changed, which the items do not follow."""
-        for name, given in self._copies.items():
-            stored = self._data.attribute(name)
-            if given is not stored and not _are_equal(given, stored):
-                problem = f"Your function changes loader.dataset.{name} in place, but that is a copy"
-                warn_once(f"{problem}. To change the samples, assign it afterwards: loader.dataset.{name} = values.")
+    def _watch(self, name: str, value: Any) -> Any:
+        """Return a value; remember the client's labels, since the items do not follow a change of these."""
+        if name in _LABEL_NAMES and _is_sequence(value) and len(value) == len(self):
+            self._watched[name] = value, _mark_values(value)
+        return value
+
+    def _warn_of_write(self, name: str) -> None:
+        if name in self._watched and _mark_values(self._watched[name][0]) != self._watched[name][1]:
+            problem = f"Your function changes loader.dataset.{name} in place, but that is a copy"
+            warn_once(f"{problem}. To change the items, assign it afterwards, or change the labels of each batch.")
+
+
+def warn_of_changed_labels(loader: DataLoader[Any]) -> None:
+    """Warn if a function has written to the labels of its loader's partition."""
+    for name in _LABEL_NAMES if isinstance(loader.dataset, ClientSubset) else ():
+        loader.dataset._warn_of_write(name)  # type: ignore[attr-defined]
 
 
 def _is_sequence(value: Any) -> bool:
     return isinstance(value, list) or getattr(value, "ndim", 0) > 0
 
 
-def _are_equal(first: Any, second: Any) -> bool:
-    if isinstance(first, list):
-        return len(first) == len(second) and all(map(operator.is_, first, second))
-    return not isinstance(first, np.ndarray | torch.Tensor) or to_numpy(first).tobytes() == to_numpy(second).tobytes()
+def _mark_values(values: Any) -> object:
+    """Return a value that changes if an item of a list, or of a vector, is assigned."""
+    if isinstance(values, list):
+        return [*map(id, values)]
+    return to_numpy(values).tobytes() if values.ndim == 1 else None
 
 
 class _StreamSamples(TorchData[Any]):

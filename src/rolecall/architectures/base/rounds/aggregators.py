@@ -141,7 +141,8 @@ class UpdateAggregator(_Combiner):
         """Return the next model, given the updates of a round that began with `params`."""
         updates = await load_adapter("services:screen")(self, updates, params)
         rule = choose_rule(self, self.rule, len(updates), _count_expected(self))
-        merged = await self.compute(apply_rule, rule, [_keep_parts(each, params) for each in updates.values()], cost=0)
+        listed = [_keep_parts(each, params) for each in updates.values()]
+        merged = await self.compute(apply_rule, rule, listed, params, cost=0)
         samples = sum(update.samples for update in updates.values())
         merged = await transform_change(self, "on_result", merged, params, round=self._round, samples=samples)
         state = self.state.optimizer = resume_optimizer(self, self.state, self.state.optimizer)
