@@ -269,6 +269,7 @@ class Steering:
         self._made: defaultdict[str, int] = defaultdict(int)
         self._summed: defaultdict[str, int] = defaultdict(int)
         self._used: set[str] = set()
+        self._optimizers: set[int] = set()
         self._within: list[_RunningStep] = []
         """Outermost first."""
         self._last: dict[torch.Tensor, tuple[torch.optim.Optimizer | None, ref[torch.Tensor], int]] = {}
@@ -415,7 +416,7 @@ class Steering:
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         for covered in outer:
             parameters = [each for each in parameters if each not in covered]
-        closure = _find_closure(optimizer, args[1:], kwargs)
+        closure = _find_closure(optimizer, args[1:], kwargs) if len(args) > 1 or kwargs else None
         is_waiting = closure is None and all(each.grad is None for each in parameters)  # its step may compute them
         step = _RunningStep(optimizer, set() if is_waiting else set(parameters), set(), frame)
         self._within.append(step)
@@ -497,8 +498,10 @@ class Steering:
 
         self.add([each for each in parameters if not is_reused(each)] if self._last else parameters, counted)
         restore_sparse_gradients(optimizer)
-        own = (each for each in parameters if each in self._names)
-        self._last |= {p: (optimizer, ref(p.grad), count_writes(p.grad)) for p in own if p.grad is not None}
+        self._optimizers.add(id(optimizer))
+        if self.is_needed or len(self._optimizers) > 1:  # the usual loop does not pay for this
+            own = (each for each in parameters if each in self._names)
+            self._last |= {p: (optimizer, ref(p.grad), count_writes(p.grad)) for p in own if p.grad is not None}
 
     def after(self, frame: FrameType) -> None:
         """Know that a step is over."""
