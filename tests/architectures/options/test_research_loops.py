@@ -120,11 +120,12 @@ def test_new_iterators_give_the_batches_of_one_pass_also_with_workers_and_a_shor
     def train(net, loader, context):
         first = [next(iter(loader))[0] for _ in range(len(loader))]
         plain(net, [(first[0], first[0].argmax(1))], context)
-        return {"distinct": len(torch.cat(first).unique(dim=0))}
+        return {"distinct": len(torch.cat(first).unique(dim=0)), "read": len(torch.cat(first))}
 
     data = DataLoader(TensorDataset(X[:35], X[:35].argmax(1)), 8, shuffle=True, num_workers=workers)
     app = fedavg.app(TorchModel(nn.Linear(4, 4), train=train), [data], test=PARTS[0], rounds=1, local_steps=5)
-    assert rc.run_sync(app, engine="sim").last("train_distinct") == 35
+    history = rc.run_sync(app, engine="sim")
+    assert history.last("train_distinct") == history.last("train_read") == 35
 
 
 class Stored(torch.utils.data.Dataset):

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
+from rolecall.architectures.hermes.data import read_pool, read_validation
 from rolecall.learn import ArrayDataset, hold_out, mapped, shard
 
 LABELS = np.repeat([3, 1, 4, 0, 2], 400)
@@ -58,3 +59,12 @@ def test_a_partition_does_not_read_targets_that_are_loaded_on_demand():
     data = Masks()
     data.targets = Masks()
     assert len(shard(data, "iid", 0, 2)) == 5 and Masks.reads == 0
+
+
+@pytest.mark.parametrize("holds_out", [False, True])
+def test_hermes_validates_on_all_classes_alike_and_trains_on_none_of_these_samples(holds_out):
+    options = {"dataset": ArrayDataset(POSITIONS, LABELS), "clients": 100, "validation": 0.25, "holds_out": holds_out}
+    (validated,) = read_validation(**options, seed=1)
+    np.testing.assert_allclose(np.bincount(validated.y), len(validated) / 5, atol=30)
+    trained = np.concatenate([part.x for part in read_pool(**options, seed=1).draw(0, len(LABELS), 0)])
+    assert len(np.union1d(trained, validated.x)) == len(trained) + len(validated) == (1600 if holds_out else 2000)

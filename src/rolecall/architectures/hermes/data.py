@@ -14,7 +14,7 @@ from rolecall.architectures.base.host import derive_data_seed
 from rolecall.architectures.hermes.shards import ArrayShard, ItemShard, pack, unpack
 from rolecall.core.randomness import PrivateRandom
 from rolecall.learn import Dataset, ItemDataset, Partition, dataset_of, hold_out, shard
-from rolecall.learn.data.views import part_of
+from rolecall.learn.data.views import part_of, split_randomly
 from rolecall.wire import size_bytes
 
 FIRST_SHARD_SIZE: Final = 2500
@@ -30,8 +30,7 @@ VALIDATION: Final = rc.option(
 def split_validation(data: Dataset, fraction: float) -> tuple[Dataset, Dataset]:
     """Return a client's samples to train on and those to validate on; the split is the same on every node."""
     count = min(max(1, round(fraction * len(data))), len(data) - 1) if fraction and len(data) else 0
-    order = np.random.default_rng(0).permutation(len(data))
-    return part_of(data, np.sort(order[count:])) if count else data, part_of(data, np.sort(order[:count]))
+    return split_randomly(data, count) if count else (data, part_of(data, np.arange(0)))
 
 
 class SamplePool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import count
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, cast, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -93,14 +93,22 @@ def hold_out(data: AnyDataset, share: float = 0.2, seed: int = 0) -> Dataset:
         raise CallerError(f"hold_out: the share is {share}. It must be between 0 and 1.")
     most = len(data) - 1
     count = max(min(1, most), min(most, round(share * len(data))))
-    key = getattr(data, "_split_key", 0)  # see `shard`
-    order = np.random.default_rng((python_number(seed) + key) % 2**64).permutation(len(data))
     if isinstance(data, ItemDataset) and len(np.unique(data.resolve_indices()[1])) < len(data):
         problem = f"dataset {data.name!r} repeats samples, so clients may train on those that they are tested on"
         warn_once(f"{problem}. Split the data before you repeat any, and give each client a pair (train, test).")
-    kept: ArrayDataset = part_of(data, np.sort(order[count:]))
-    kept.held_out = part_of(data, np.sort(order[:count]))
-    return kept
+    kept, held_out = split_randomly(data, count, python_number(seed))
+    kept.held_out = held_out
+    return cast(Dataset, kept)
+
+
+def split_randomly(data: Dataset, count: int, seed: int = 0) -> tuple[Any, Any]:
+    """Return a dataset without `count` random samples, and these samples."""
+    key = getattr(data, "_split_key", 0)  # see `shard`
+    order = np.random.default_rng((seed + key) % 2**64).permutation(len(data))
+    kept = part_of(data, np.sort(order[count:]))
+    if key:
+        kept._split_key = key
+    return kept, part_of(data, np.sort(order[:count]))
 
 
 def batches(

@@ -74,7 +74,8 @@ def make_loader(
     generator = torch.Generator().manual_seed(apply_draw_key(python_number(seed)) % 2**63)
     kind = _ArrayLoader if isinstance(dataset, ArraySamples) else DataLoader
     loader = kind(dataset, batch_size, sampler=sampler, generator=generator, **options)
-    if last > batch_size or any(size != batch_size for size in full):
+    is_rotated = chosen is not None and full and last != batch_size  # a later pass has the short batch elsewhere
+    if last > batch_size or is_rotated or any(size != batch_size for size in full):
         vars(loader)["batch_sampler"] = _UnevenBatches(sampler, batch_size, False)  # torch refuses the assignment
     return loader
 
