@@ -103,3 +103,13 @@ def test_a_server_optimizer_may_set_a_mask():
     net.register_buffer("mask", torch.ones(2))
     history = rc.run_sync(fedavg.app(net, "digits", clients=2, rounds=1, optimizer=Pruning()), engine="sim")
     assert history.final["mask"].tolist() == [1, 0]
+
+
+@pytest.mark.parametrize("builder", [fedavg, fedbuff])
+def test_a_rule_that_adds_tensors_to_the_model_is_named_as_the_cause_of_the_failure(builder, caplog):
+    def with_frozen(updates):
+        return rc.Tensors({**WeightedMean()(updates), "frozen.weight": torch.ones(2)})
+
+    with pytest.raises(rc.errors.ApplicationFailed):
+        run(builder, rule=with_frozen)
+    assert "with_frozen returns 'frozen.weight', which the model does not have" in caplog.text

@@ -600,6 +600,8 @@ def _convert(given: object) -> Dataset:
         hint = "Give it to a builder as its whole data, or read files with Preprocessing.read"
         raise ConfigError(repr(given), "only its sites can read it, and this needs the rows here", hint=hint)
     hint = "Give the name of one, a Dataset or DataLoader of torch, or rolecall.learn.ArrayDataset(x, y)"
+    if isinstance(given, list | tuple):
+        hint += ". Wrap a list of samples in a DataLoader"
     raise ConfigError("data set", f"a {type(given).__name__} is not a dataset", hint=hint)
 
 
