@@ -135,16 +135,25 @@ class DPSGDNode(SharingPeer, GraphPeer):
         received = await self.received(round, params)
         return await merging(self, params, carried, await self.combine_models(mine, received), mine.params, trained)
 
-    async def mix_with_neighbours(self, params: Tensors, round: int) -> Tensors:
-        """Send a model to the neighbours and return it mixed with theirs; all must call this in the same rounds."""
-        mine = await self.share(params, round)
-        return await self.combine_models(mine, await self.received(round, params))
+    async def mix_with_neighbours(self, params: Tensors, round: int, *, name: str | None = None) -> Tensors:
+        """Send a model to the neighbours and return it mixed with theirs; all must call this in the same rounds.
+
+        Give a `name` to each further quantity that is mixed, such as a tracked gradient. A sharing method keeps a state
+        for each name, which starts from zeros.
+        """
+        self._shared_name = name or ""
+        try:
+            mine = await self.share(params, round)
+            return await self.combine_models(mine, await self.received(round, params))
+        finally:
+            self._shared_name = ""
 
     async def share(self, params: Tensors, round: int) -> SharedModel:
         """Send a model to the current neighbours, and return it with their number."""
         is_further = round == self._sent_round and self._heard is not None
         self._late = (*self._late, *{*self._awaited}.difference(self._heard or ())) if is_further else ()
         self._has_merged, self._heard = False, None
+        self._note_sharing(is_first=not is_further)
         encoded = await self.encode_model(params, round)
         neighbours = await self.neighbours_in(round)
         mine = SharedModel(round, params, len(neighbours))

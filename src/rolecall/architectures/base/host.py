@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Callable, Generator, Iterable
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from math import inf
 from typing import Any, Final, TypeVar, TypeVarTuple
 
 import anyio
+import numpy as np
 
 import rolecall as rc
 from rolecall.core.context import Priority, prioritized
 from rolecall.core.endpoints import InboxEnd, SentMessage
+from rolecall.core.errors import NotEncodable
 from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import RESTARTING
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, seed_for
+from rolecall.runtime.hosting.contents import annotated_type, kind_of, load_content, read_content
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.waits import OpenWait, explain_condition
+from rolecall.wire import decode, encode
+from rolecall.wire.serialization.extensions import keeping_torch
+from rolecall.wire.serialization.limits import ANY_SIZE
 
 SMALL_BYTES: Final = 4 << 20
 """Size of a model up to which passes over a few such take a millisecond or two: a thread would cost as much."""
@@ -86,6 +93,27 @@ def resume_optimizer(role: rc.Role, kept: Any, state: OptimizerState) -> Optimiz
         name = vars(role)["_optimizer_class"] = getattr(found, "__name__", type(found).__name__)
     before, kept.optimizer_class = kept.optimizer_class, name
     return state if before in ("", name) else OptimizerState()
+
+
+def copy_content(element: object) -> list[Array] | None:
+    """Return an element's `state_dict()` or `snapshot()` for another node; None if it has none that can be sent."""
+    if kind_of(element) in ("methods", "state"):
+        with suppress(NotEncodable), keeping_torch():
+            return [np.array(np.frombuffer(segment, np.uint8)) for segment in encode(read_content(element))]
+    return None
+
+
+def adopt_content(role: rc.Role, element: object, copied: list[Array] | None) -> None:
+    """Load another node's `copy_content` into an element, or warn that its state could not be sent."""
+    name = type(element).__name__
+    if copied is not None:
+        with keeping_torch():
+            content = decode([array.data for array in copied], annotated_type(element), limits=ANY_SIZE)
+        load_content(element, copy.deepcopy(content), f"{role.id}: {name}")
+    elif kind_of(element) in ("methods", "state"):
+        warn_once(
+            role, name, "did not get the state of %s from its peer. Keep only tensors and plain data in it.", name
+        )
 
 
 def derive_data_seed(role: rc.Role) -> int:

@@ -111,4 +111,8 @@ def average(mine: Tensors, theirs: Mapping[str, Tensors], weights: Mapping[str, 
     if not len(mine):
         return mine
     factors = [weights[sender] for sender in theirs]
-    return Tensors.mean([mine, *theirs.values()], [max(0.0, 1 - sum(factors)), *factors])
+    own = 1 - sum(factors)
+    mean = Tensors.mean([mine, *theirs.values()], [max(0.0, own), *factors])
+    if own > -1e-6 or not (trained := mean.only("trained")):  # only these may be extrapolated
+        return mean
+    return mean.replace(trained + (mine.only("trained") - trained) * own)

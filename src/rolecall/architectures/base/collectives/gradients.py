@@ -13,13 +13,14 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.collectives.catch_up import CatchUpPeer
-from rolecall.architectures.base.host import merging, resume_optimizer
+from rolecall.architectures.base.host import adopt_content, copy_content, merging, resume_optimizer
 from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
 from rolecall.architectures.base.peers.replicas import PeerState, Replica
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.architectures.base.transforming import Transforming, TransformState, has_transforms, transform_change
 from rolecall.core.errors import ConfigError
 from rolecall.core.role import OptionalState
+from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, OptimizerState, ServerOptimizer, apply_gradient, lr_at
 from rolecall.learn.merging import step_trained
@@ -106,6 +107,8 @@ class CommonStepping(rc.Extension, RejoiningReplica):
     outer_optimizer: ServerOptimizer | None = rc.element(optional=True)
     common_state = OptionalState(CommonState)
     next_common_state: CommonState | None = None
+    content_before_step: list[Array] | None = None
+    """The outer optimizer's own state before a step of the current round."""
 
     async def finish_round(self, params: Tensors) -> None:
         is_needed = self.outer_optimizer is not None or has_transforms(self, "on_result")
@@ -113,14 +116,18 @@ class CommonStepping(rc.Extension, RejoiningReplica):
             problem = "an override bypasses `optimizer=` and the transforms `on_result`"
             raise ConfigError(self.id, problem, hint="Call the overridden method with super(), or remove them")
         self.common_state, self.next_common_state = self.next_common_state or self.common_state, None
+        self.content_before_step = None
         await super().finish_round(params)
 
     def describe_model(self) -> CommonModel:
         found = super().describe_model()
-        return structs.replace(found, extra=[found.extra, self.common_state])
+        content = self.content_before_step or copy_content(self.outer_optimizer)
+        return structs.replace(found, extra=[found.extra, self.common_state, *(content or ())])
 
     async def adopt_model(self, found: CommonModel) -> None:
-        extra, common = found.extra
+        extra, common, *content = found.extra
+        adopt_content(self, self.outer_optimizer, content or None)
+        self.content_before_step = None
         self.common_state, self.next_common_state = msgspec.convert(common, CommonState), None
         await super().adopt_model(structs.replace(found, extra=extra))
 
@@ -157,6 +164,8 @@ async def apply_outer_optimizer(role: Replica, start: Tensors, result: Tensors) 
         following = structs.replace(role.common_state, transforms=TransformState(), has_stepped=True)
         state = resume_optimizer(role, following, following.optimizer)
         if role.outer_optimizer is not None:
+            before = role.content_before_step
+            role.content_before_step = before or await merging(role, start, copy_content, role.outer_optimizer)
             result, state = await merging(role, start, step_trained, role.outer_optimizer, start, result, state)
         if isinstance(role, Transforming):
             _copy_result_state(role.transform_state, following.transforms)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, get_args
 
 from msgspec import UNSET, structs
 
@@ -34,10 +35,12 @@ from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.base.server.shards import require_shardable, with_shards
 from rolecall.architectures.base.server.testers import BackgroundClientTester
 from rolecall.architectures.base.server.worker import Pushed, PushWorker
-from rolecall.architectures.base.tolerance import require_updates
+from rolecall.architectures.base.tolerance import has_own_hook, require_updates
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, Option, constructor_options
 from rolecall.learn import DEFAULT_BATCH_SIZE
+
+logger = logging.getLogger(__name__)
 
 
 class Sharding(Configurable):
@@ -78,6 +81,7 @@ def connect_workers(
 ) -> rc.App:
     """Return the application of the roles `server/coordinator` and `client*/trainer`, and those `beside` the first."""
     app = connect_clients(build, {"coordinator": server, **beside}, worker, workload.clients)
+    _warn_of_other_pushes(app)
     if (shards := build.get("shards") or 1) > 1:
         if not issubclass(found := role_class(app.roles["server"]["coordinator"]), GradientServer):
             raise ConfigError("shards", f"{found.__name__} is not a GradientServer", hint="Remove shards=")
@@ -87,6 +91,18 @@ def connect_workers(
         app = with_shards(app, shards, build.sites.pattern if build.sites else "client*")
     roles = {"coordinator": None, "trainer": None, "shard": None}
     return with_codecs(app, build["upload"], build["download"], extensions=roles)
+
+
+def _warn_of_other_pushes(app: rc.App) -> None:
+    """Warn if workers push what the server would misread, and no hook of the user's can convert it."""
+    server = role_class(app.roles["server"]["coordinator"])
+    spec = next(roles["trainer"] for roles in app.roles.values() if "trainer" in roles)
+    worker, receives = role_class(spec), getattr(server, "receives", None)
+    pushes = spec.options.get("pushes", getattr(worker, "pushes", None))
+    is_declared = receives and (has_own_hook(server, "receives") or not has_own_hook(server, "on_update"))
+    if is_declared and pushes in get_args(Pushed) and pushes != receives and not has_own_hook(worker, "compute_push"):
+        text = "%s takes each push for a %s, but %s pushes a %s, so training goes wrong. Give pushes=%r."
+        logger.warning(text, server.__name__, receives, worker.__name__, pushes, receives)
 
 
 SERVERS = Architecture(

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, ClassVar, TypeAlias, cast
 
+import msgspec
+
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.building.needs import check_combination
@@ -18,6 +20,7 @@ from rolecall.core.declarations import name_without_extensions
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.options import Configurable
+from rolecall.core.role import OptionalState
 from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate
@@ -75,6 +78,9 @@ class SharingRole(Tolerant):
         encoded, self._next_sharing_state = await merging(self, params, share)
         return encoded
 
+    def _store_sharing_state(self, state: SharingState) -> None:
+        cast(Any, self).state.sharing_state = state
+
     async def _decode_shared(self, messages: Received, like: Tensors, round: int) -> dict[rc.RoleId, Any]:
         """Return the decoded messages of a round (counted from 1); report the senders of malformed ones."""
         decoded: dict[rc.RoleId, Any] = {}
@@ -115,8 +121,17 @@ class SharingRole(Tolerant):
         merged = await transform_change(self, "on_result", await merging(self, own, merge, received), own, **known)
         self._has_mixed = self._has_mixed or bool(received)
         if self._next_sharing_state is not None:
-            cast(Any, self).state.sharing_state, self._next_sharing_state = self._next_sharing_state, None
+            self._store_sharing_state(self._next_sharing_state)
+            self._next_sharing_state = None
         return merged
+
+
+class NamedSharingStates(msgspec.Struct):
+    """The states of the sharing `method` for quantities other than the model; `params` says that they are none."""
+
+    params: None = None
+    method: str = ""
+    states: dict[str, SharingState] = {}
 
 
 class SharingPeer(SharingRole, Peer):
@@ -129,6 +144,10 @@ class SharingPeer(SharingRole, Peer):
     uses_sharing = True
     _has_other_averages: ClassVar[bool] = False
     _has_encoded = False
+    named_sharing = OptionalState(NamedSharingStates)
+    _shared_name = ""
+    """What is being shared, unless it is the model."""
+    _shared_in_round: tuple[str, ...] = ()
 
     async def setup(self) -> None:
         await super().setup()
@@ -242,6 +261,28 @@ class SharingPeer(SharingRole, Peer):
     async def _start_sharing(self, params: Tensors) -> None:
         self.check_sharing_method()  # a subclass may have replaced `setup`
         await super()._start_sharing(params)
+
+    def _note_sharing(self, *, is_first: bool) -> None:
+        self._shared_in_round = (*(() if is_first else self._shared_in_round), self._shared_name)
+        if self._shared_in_round.count("") == 2 and self.has_sharing_method and type(self.sharing_method) is not Full:
+            problem = "it mixes several times in a round, with one state and the same random numbers of sharing="
+            warn_once(f"{self._class_name}: {problem}. Give `mix_with_neighbours` a name= for each quantity.")
+
+    async def _encode_shared(self, params: Tensors, step: int) -> Encoded:
+        if not self._shared_name:
+            return await super()._encode_shared(params, step)
+        method, rng = self._get_sharing(), self.rng(f"sharing {len(self._shared_in_round)}", step)
+        if self.named_sharing.method != self.state.sharing_name:
+            self.named_sharing = NamedSharingStates(method=self.state.sharing_name)
+        if (state := self.named_sharing.states.get(self._shared_name)) is None:
+            state = await merging(self, params, lambda: method.start(params * 0))  # all nodes have to start alike
+        encoded, self._next_sharing_state = await merging(self, params, method.share, params, state, step, rng)
+        return encoded
+
+    def _store_sharing_state(self, state: SharingState) -> None:
+        if not self._shared_name:
+            return super()._store_sharing_state(state)
+        self.named_sharing.states[self._shared_name] = state
 
 
 def check_method(method: Sharing | None, where: str, **guarantees: bool) -> None:

@@ -217,6 +217,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
             self._exclude_departed()
             if is_deserted := not self.clocks:
                 await self._readmit_workers()  # hooks may rely on there being a worker
+            if has_own_hook(type(self), "after_job") and self._is_pull_next():  # it may read or change the model
+                await self._apply_pending()
             await self.after_job()
             if is_deserted or self.is_round_over():
                 break
@@ -233,6 +235,13 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self.log_means(round, "train", [update for _, update in self._measured], clients=len(self._selected))
         await self.after_round(round, self.params)
         return self.params
+
+    def _is_pull_next(self) -> bool:
+        """Return whether the model is certain to be pulled or tested before the next push is handled."""
+        return False
+
+    async def _apply_pending(self) -> None:
+        """Apply the pushes that the server holds back until then."""
 
     async def _collect_model(self) -> None:
         """Make `params` the current model, if other roles make the steps."""
@@ -254,6 +263,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         started: dict[rc.RoleId, Job] = {}
         for worker in self.candidates():
             if worker in self.clocks.idle and self.may_start(worker, self.clocks):
+                await self._apply_pending()
                 self.clocks.start(worker)
                 started[worker] = self.assign(worker)
         if started:

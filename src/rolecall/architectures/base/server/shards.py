@@ -290,6 +290,9 @@ class ShardCoordinator(rc.Extension, GradientServer):
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         whole = self._needs_whole_gradients()
         await super()._send_jobs({who: structs.replace(job, bypasses_shards=whole) for who, job in jobs.items()})
+
+    async def _apply_pending(self) -> None:
+        await super()._apply_pending()
         if has_own_hook(type(self), "on_update", "after_job"):  # they may read or change the model
             await self._collect_model()
 

@@ -14,7 +14,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.encoding import EXACT, encode_trained, require_model_codec
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.links import Push as Push
 from rolecall.architectures.base.training.local import (
@@ -110,7 +110,8 @@ class PushWorker(Worker, LocalTester, ServerLink):
         """Run a job, starting from the server's model if it was sent, and otherwise from the worker's own."""
         params = await self._pull(pulled, job) if job.pull else self.training.local
         if params is None:
-            raise rc.Refused(f"{self.id} has no model of its own yet. Give its first job pull=True.")
+            cure = "Give its first job pull=True, and assign self.training.local in `compute_push`"
+            raise rc.Refused(f"{self.id} has no model of its own yet. {cure}.")
         if job.pull:
             self.training.version = job.version
         began_s = anyio.current_time()
@@ -127,6 +128,10 @@ class PushWorker(Worker, LocalTester, ServerLink):
     async def compute_push(self, params: Tensors, job: Job) -> Push:
         """Return the result of a job that starts from `params`."""
         if self.pushes == "gradient":
+            if (job.epochs or 1) > 1 or (job.local_steps or 1) > 1:
+                warn_once(
+                    self, None, "`epochs` and `local_steps` of its job have no effect, since it pushes gradients."
+                )
             began_s = anyio.current_time()
             gradient = await self.compute_gradient(params, job, job.clock)
             await self.report(job.round, gradient.samples, gradient.loss, began_s)

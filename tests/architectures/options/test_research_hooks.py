@@ -1,0 +1,276 @@
+"""Methods that researchers build with the hooks of parameter servers and peers."""
+
+from __future__ import annotations
+
+import copy
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import rolecall as rc
+from rolecall.architectures import allreduce, asp, dpsgd, ebsp, fedasync, pdp, prsgd, ps, ssp
+from rolecall.architectures.base import GradientServer, Job, ParameterServer, PushWorker, parameter_server_app
+from rolecall.learn import MLP, LogisticRegression, Objective
+
+UNEQUAL = {"clients": 3, "devices": [1, 0.7, 0.4], "rounds": 4, "seed": 1}
+SERVERS = [
+    (asp, asp.AsynchronousServer),
+    (ps, ssp.StaleSynchronousServer),
+    (ssp, ssp.StaleSynchronousServer),
+    (ebsp, ebsp.ElasticServer),
+    (pdp, pdp.ProactiveServer),
+]
+
+
+def run(app):
+    return rc.run_sync(app, engine="sim", seed=1)
+
+
+def watch_pulls(pulled):
+    class Watching(Objective):
+        def on_start(self, net, context):
+            if context.client == "client1":
+                pulled.append(rc.Tensors(context.received_parameters))
+
+    return Watching()
+
+
+@pytest.mark.parametrize(("builder", "server"), SERVERS[:4])
+def test_assign_sees_the_model_that_the_worker_pulls(builder, server):
+    pulled, seen = [], []
+
+    class Remembering(server):
+        def assign(self, worker):
+            seen.extend([self.params] * worker.startswith("client1"))
+            return super().assign(worker)
+
+    run(builder.app(MLP, "digits", coordinator=Remembering, objective=watch_pulls(pulled), **UNEQUAL))
+    assert len(pulled) >= 4 and all(np.array_equal(a.flat, b.flat) for a, b in zip(seen, pulled, strict=False))
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize(("builder", "server"), SERVERS)
+def test_weights_that_after_job_prunes_stay_zero(builder, server, shards, caplog):
+    class Pruning(server):
+        async def after_job(self):
+            await super().after_job()
+            self.set_model(self.params.like(np.where(np.arange(self.params.size) % 2, self.params.flat, 0)))
+
+    pulled = []
+    app = builder.app(MLP, "digits", coordinator=Pruning, objective=watch_pulls(pulled), shards=shards, **UNEQUAL)
+    final = run(app).final
+    assert not final.flat[::2].any() and not pulled[-1].flat[::2].any() and final.flat[1::2].all()
+    assert "lacks the latest steps" not in caplog.text
+
+
+@pytest.mark.parametrize(("builder", "server"), SERVERS)
+def test_an_after_job_that_only_reads_does_not_change_the_steps(builder, server):
+    class Reading(server):
+        async def after_job(self):
+            await super().after_job()
+
+    plain, watched = (run(builder.app(MLP, "digits", coordinator=each, **UNEQUAL)) for each in (None, Reading))
+    assert plain.final == watched.final
+
+
+class Mixing(ParameterServer):
+    receives = "model"
+
+    async def on_update(self, worker, update, staleness):
+        self.set_model(rc.Tensors.mean([self.params, update.values]))
+
+
+@pytest.mark.parametrize(("server", "pushes"), [(Mixing, None), (GradientServer, "change")])
+def test_workers_that_push_something_else_than_the_server_receives_get_a_warning(server, pushes, caplog):
+    parameter_server_app("own", server, MLP, "digits", UNEQUAL, pushes=pushes)
+    assert f"Give pushes={server.receives!r}" in caplog.text
+
+
+def test_a_server_or_worker_that_converts_the_pushes_itself_gets_no_warning(caplog):
+    class Negating(GradientServer):
+        async def on_update(self, worker, update, staleness):
+            await super().on_update(worker, msgspec.structs.replace(update, values=update.values * -1), staleness)
+
+    class Training(PushWorker):
+        async def compute_push(self, params, job):
+            push = await super().compute_push(params, job)
+            return msgspec.structs.replace(push, values=params - push.values)
+
+    for server, options in (Negating, {"pushes": "change"}), (Mixing, {"worker": Training}):
+        losses = run(parameter_server_app("own", server, MLP, "digits", UNEQUAL, **options)).curve("loss")
+        assert losses[-1][1] < losses[0][1] and "pushes=" not in caplog.text
+
+
+def test_the_steps_of_a_job_for_a_gradient_get_a_warning(caplog):
+    class Assigning(asp.AsynchronousServer):
+        def assign(self, worker):
+            return Job(local_steps=5)
+
+    run(asp.app(MLP, "digits", coordinator=Assigning, **UNEQUAL))
+    assert "`epochs` and `local_steps` of its job have no effect" in caplog.text
+
+
+def test_a_job_without_a_pull_names_what_the_worker_has_to_keep(caplog):
+    class Lazy(fedasync.FedAsyncServer):
+        def assign(self, worker):
+            return Job(pull=not self.clocks[worker])
+
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"self\.training\.local"):
+        run(fedasync.app(MLP, "digits", coordinator=Lazy, **UNEQUAL))
+
+
+class Tracker(msgspec.Struct):
+    y: rc.Tensors | None = None
+    gradient: rc.Tensors | None = None
+
+
+class Tracking(dpsgd.DPSGDNode):
+    tracker = rc.State(Tracker)
+    tracker_name = "tracker"
+
+    async def one_round(self, params, round):
+        gradient, before = (params - await self.run_local_steps(params, round)) / 0.2, self.tracker
+        y = gradient if before.y is None else before.y + gradient - before.gradient
+        params = await self.mix_with_neighbours(params - y * 0.2, round)
+        self.tracker = Tracker(await self.mix_with_neighbours(y, round, name=self.tracker_name), gradient)
+        return params
+
+
+def make_tracking_workload():
+    torch.manual_seed(0)
+    parts = [TensorDataset(x, x[:, :3].argmax(1)) for x in (torch.randn(16, 5).double() + at / 2 for at in range(4))]
+    return nn.Sequential(nn.Linear(5, 4), nn.Tanh(), nn.Linear(4, 3)).double(), parts
+
+
+def build_tracking(trainer=Tracking, rounds=8, sharing="choco(0.3)"):
+    net, parts = make_tracking_workload()
+    return dpsgd.app(
+        net, parts, test=parts[0], trainer=trainer, topology="ring", lr=0.2, rounds=rounds, sharing=sharing
+    )
+
+
+def track_serially(rounds):
+    net, parts = make_tracking_workload()
+    weights = (1 - torch.eye(4).roll(2, 0)).double() / 3
+
+    def compute_gradient(vector, part):
+        own = copy.deepcopy(net)
+        nn.utils.vector_to_parameters(vector.clone(), own.parameters())
+        nn.functional.cross_entropy(own(part.tensors[0]), part.tensors[1]).backward()
+        return torch.cat([each.grad.flatten() for each in own.parameters()])
+
+    def mix(values, estimates):
+        largest = (values - estimates).abs().topk(12, 1).indices
+        estimates.scatter_add_(1, largest, (values - estimates).gather(1, largest))
+        return values + 0.5 * (weights @ estimates - estimates)
+
+    x = nn.utils.parameters_to_vector(net.parameters()).detach().repeat(4, 1)
+    y, before, of_x, of_y = (torch.zeros_like(x) for _ in range(4))
+    for _ in range(rounds):
+        gradients = torch.stack([compute_gradient(*each) for each in zip(x, parts, strict=True)])
+        y, before = y + gradients - before, gradients
+        x, y = mix(x - 0.2 * y, of_x), mix(y, of_y)
+    return x.numpy()
+
+
+def test_gradient_tracking_with_choco_has_an_estimate_for_each_name_also_after_a_resume(tmp_path, caplog):
+    rc.run_sync(build_tracking(rounds=4), engine="sim", seed=1, checkpoints=tmp_path)
+    resumed = rc.run_sync(build_tracking(), engine="sim", seed=1, checkpoints=tmp_path, resume="last")
+    for history in run(build_tracking()), resumed:
+        found = [history.models[f"node{number}/worker"].flat for number in (1, 2, 3, 4)]
+        np.testing.assert_allclose(found, track_serially(8), atol=1e-12)
+    assert "name=" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("sharing", "warns"), [("choco(0.3)", True), ("topk(0.3)", True), ("half", False), (None, False)]
+)
+def test_mixing_twice_with_one_sharing_state_gets_a_warning(sharing, warns, caplog):
+    class Unnamed(Tracking):
+        tracker_name = None
+
+    run(build_tracking(Unnamed, 2, sharing))
+    assert ("name=" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("names", ["abc", "aaa"])
+def test_each_named_gossip_step_samples_other_coordinates(names):
+    changed = set()
+
+    class Gossiping(dpsgd.DPSGDNode):
+        async def one_round(self, params, round):
+            params = await self.run_local_steps(params, round)
+            for name in names:
+                before, params = params, await self.mix_with_neighbours(params, round, name=name)
+                changed.add((self.id, *np.flatnonzero(before.flat != params.flat)))
+            return params
+
+    options = {"clients": 4, "topology": "ring", "rounds": 2, "sharing": "subsampling(0.02)"}
+    run(dpsgd.app(LogisticRegression, "digits", trainer=Gossiping, **options))
+    assert len(changed) == 4 * 2 * 3
+
+
+@pytest.mark.parametrize("sharing", ["lossless", "half", "topk(1.0)"])
+def test_a_negative_own_mixing_weight_is_applied_with_any_sharing(sharing):
+    class Relaxed(dpsgd.DPSGDNode):
+        def mixing_weights(self, degree, degrees):
+            return [-0.2, 0.6, 0.6]
+
+        async def one_round(self, params, round):
+            return await self.mix_with_neighbours(params * 0 + float(self.id.startswith("node1")), round)
+
+    app = dpsgd.app(
+        LogisticRegression, "digits", clients=4, topology="ring", trainer=Relaxed, sharing=sharing, rounds=1
+    )
+    assert [model.flat[0] for model in run(app).models.values()] == pytest.approx([-0.2, 0.6, 0, 0.6], abs=1e-6)
+
+
+class SlowMomentum:
+    velocity = None
+
+    def step(self, params, mean, state):
+        self.velocity = mean - params if self.velocity is None else self.velocity * 0.9 + (mean - params)
+        return params + self.velocity, state
+
+    def state_dict(self):
+        return {"velocity": self.velocity}
+
+    def load_state_dict(self, saved):
+        self.velocity = saved["velocity"]
+
+
+class TorchMomentum:
+    def __init__(self):
+        self.weights = torch.zeros(650, requires_grad=True)
+        self.sgd = torch.optim.SGD([self.weights], 1.0, momentum=0.9)
+
+    def step(self, params, mean, state):
+        self.weights.data, self.weights.grad = torch.tensor(params.flat), torch.tensor((params - mean).flat)
+        self.sgd.step()
+        return params.like(self.weights.detach().numpy()), state
+
+    def state_dict(self):
+        return self.sgd.state_dict()
+
+    def load_state_dict(self, saved):
+        self.sgd.load_state_dict(saved)
+
+
+@pytest.mark.parametrize("optimizer", [SlowMomentum, TorchMomentum])
+@pytest.mark.parametrize("builder", [allreduce, prsgd])
+def test_a_worker_that_catches_up_gets_the_state_dict_of_the_outer_optimizer(builder, optimizer):
+    options = {"clients": 4, "rounds": 30, "devices": [1] * 4, "deadline_s": 5, "lr": 0.05, "optimizer": optimizer()}
+
+    async def main():
+        async with rc.simulation(rc.with_policy(builder.app(LogisticRegression, "digits", **options), "rerun")) as sim:
+            await sim.until(lambda: any(each.values.get("round") == 10 for each in sim.metrics))
+            sim.at(sim.time_s).crash("node3", how="reset", for_s=0.1)
+            return await sim.finished()
+
+    history = rc.simulate(main, seed=1)
+    first, *others = history.models.values()
+    assert history.last("caught_up") and others == [first] * 3
