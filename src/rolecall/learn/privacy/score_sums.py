@@ -53,12 +53,12 @@ class ScoreFormat(msgspec.Struct, frozen=True):
         """Return the weighted means and the summed states, given the sum of the clients' vectors."""
         samples, totals, *summed = (vector.view(np.int64) for vector in vectors)
         pairs = zip(("accuracy", "loss", *self.metrics), to_floats(totals).reshape(-1, 2).tolist(), strict=True)
-        means = {name: total / weight for name, (total, weight) in pairs if weight > 0}
+        means = {name: total / weight if weight > 0 else math.nan for name, (total, weight) in pairs}
         states = {
             name: (digits if dtype == "int64" else to_floats(digits)).reshape(shape)
             for (name, dtype, shape), digits in zip(self.states, summed, strict=True)
         }
-        accuracy, loss = (means.pop(name, math.nan) for name in ("accuracy", "loss"))
+        accuracy, loss = means.pop("accuracy"), means.pop("loss")
         return Score(accuracy, loss, int(samples[0]), means, states=Tensors(states))
 
 

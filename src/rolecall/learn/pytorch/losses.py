@@ -459,6 +459,10 @@ class Logits(Numbers):
         outputs, targets = super()._compared(outputs, targets)
         return outputs, (targets > 0.5).long()
 
+    def compared_unrounded(self, outputs: Any, targets: Any) -> tuple[Any, Any]:
+        """Return what `compared` does, with targets between 0 and 1 as they are."""
+        return super()._compared(scores(outputs), targets)
+
 
 class Probabilities(Logits):
     """A loss between probabilities and labels 0 and 1."""

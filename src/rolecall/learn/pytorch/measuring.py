@@ -83,14 +83,20 @@ class Measurement:
             self._add(outputs, targets, loss or self._loss)
 
     @torch.no_grad()
-    def _add(self, outputs: Any, targets: torch.Tensor, loss: Criterion) -> None:
+    def _add(self, outputs: Any, targets: Any, loss: Criterion) -> None:
         compared = move_to_cpu(loss.compared(outputs, targets))
         if any(getattr(leaf, "dtype", None) == torch.float32 for leaf in tree_leaves(compared[1])):
             compared = tree_map_only(torch.Tensor, widen_half, compared)  # so that outputs and targets go together
         for name, each in self._objects.items():
             batch = each.select(outputs, targets, compared, loss, is_shifted=loss is not self._loss)
+            if each.goes_by_sample and isinstance(targets, torch.Tensor) and len(batch[1]) > len(targets):
+                cure = "For a value per sequence or image, use evaluate="
+                warn_once(f"metric {name!r} gets each label as a sample. {cure}.")
             _called(name, partial(each.update, loss), *batch)
         if self._functions:
+            if isinstance(loss, Logits) and targets.is_floating_point() and not targets.equal(targets.round()):
+                cure = "For the exact ones, use a regression metric of torchmetrics, or give loss= as your own function"
+                warn_once(f"metric {next(iter(self._functions))!r} gets the targets rounded to 0 and 1. {cure}.")
             self._batches.append(compared)
 
     def states(self) -> Tensors:

@@ -55,6 +55,10 @@ class MetricCopy:
         self._task, self._is_regression = get_task(self.metric), widen_regression(self.metric)
         kind = find_library_class(metric)
         self._is_known, self._is_perplexity = kind.__module__.startswith("torchmetrics."), kind.__name__ == "Perplexity"
+        self._takes_numbers = self._is_regression or kind.__module__.startswith("torchmetrics.image.")
+        self.goes_by_sample = self._task == "Multiclass" and (
+            kind.__name__.endswith("ExactMatch") or getattr(metric, "multidim_average", None) == "samplewise"
+        )
         self._takes_masks, self._needs_bins = _takes_masks(metric), needs_bins(metric)
 
     def select(self, outputs: Any, targets: Any, compared: Pair, loss: Criterion, *, is_shifted: bool) -> Pair:
@@ -64,6 +68,8 @@ class MetricCopy:
         if self._task == "Multiclass" and (is_shifted or getattr(compared[0], "ndim", 0) > 2):
             return move_to_cpu(loss.compared_by_label(outputs, targets))
         found, wanted = compared
+        if self._takes_numbers and isinstance(loss, Logits):
+            found, wanted = move_to_cpu(loss.compared_unrounded(outputs, targets))
         if is_shifted and self._is_known:
             found, wanted = move_to_cpu(loss.shift_for_metrics(outputs, targets))
         if not self._is_known:  # it may write to them, and the targets may be a view of the data

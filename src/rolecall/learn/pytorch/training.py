@@ -406,7 +406,8 @@ def score(
     module.eval()
     _test_batches(module, data, reader, stream, technique, borrow, add)
     metrics = measurement.values()
-    labels = int(hits.count) if hits.count == losses.count != len(data) else None
+    count = hits.count or losses.count  # the latter follows weights of classes, or the rows with a user's loss
+    labels = None if count == len(data) else int(count)
     return Score(metrics.pop("accuracy", hits.value), losses.value, len(data), metrics, labels, measurement.states())
 
 

@@ -72,6 +72,6 @@ class PersonalCoordinator(Coordinator):
 
     def log(self, **values: Loggable) -> None:
         super().log(**values)
-        if hasattr(self, "test_data") and "client_loss" in values:
+        if hasattr(self, "test_data") and ("client_loss" in values or "client_accuracy" in values):
             scores = {f"personal_{name}": values.get(f"client_{name}") for name in ("accuracy", "loss")}
             self.log(**{name: score for name, score in scores.items() if score is not None}, round=values["round"])

@@ -140,6 +140,7 @@ class ClientTester(PeriodicTests):
     """A quorum and deadline for tests that override those of the coordinator; see `limit_tests`."""
     _late_testers: frozenset[rc.RoleId] = frozenset()
     """The clients whose last test has missed the deadline."""
+    _had_mean: frozenset[str] = frozenset()
 
     async def select_testers(self) -> rc.Group[LocalTester]:
         """Return the clients that are asked to test."""
@@ -177,11 +178,25 @@ class ClientTester(PeriodicTests):
         failures += len(unready)
         if scores:
             counts = {"test_failures": failures, TESTED_SAMPLES: sum(score.samples for score in scores)}
-            self.log_means(round, "client", scores, **await self._pool(scores, round), **counts)
+            lost = self._find_lost_metrics(scores, round)
+            self.log_means(round, "client", scores, **await self._pool(scores, round), **counts, **lost)
         elif failures:
             self.log(round=round, test_failures=failures)
         elif testers and not is_masked and not isinstance(self, Tester):  # a secure sum gives its own reason
             warn_once(self, "untested", "round %d is not tested: no client has held-out samples. Give test=.", round)
+
+    def _find_lost_metrics(self, scores: list[Score], round: int) -> dict[str, float]:
+        """Return the metrics that no longer have a mean, as after a divergence; the last one would seem current."""
+        totals: dict[str, float] = {}
+        finite: set[str] = set()
+        for name, value in (pair for score in scores if score.labels != 0 for pair in numbers(score).items()):
+            totals[name] = totals.get(name, 0) + value
+            finite.update([name] * math.isfinite(value))
+        self._had_mean |= finite
+        lost = [name for name in totals if name not in finite and (name in self._had_mean or math.isinf(totals[name]))]
+        if "loss" in lost:
+            warn_once(self, None, "no client has a finite loss in the test of round %d. Lower lr=.", round)
+        return {f"client_{name}": totals[name] for name in lost}
 
     async def _pool(self, scores: list[Score], round: int) -> dict[str, float]:
         if not get_summable_metrics(model := getattr(self, "model", None)):
@@ -282,6 +297,7 @@ class HeldOutTester(RoundHooks):
                 evaluate = computation(self.model.evaluate, self.model, held_out)
                 score = await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)
                 undefined = odd_metrics(score)  # one NaN would make the mean over the nodes NaN
+                undefined |= {"loss": score.loss} if score.labels == 0 else {}
                 values = {f"client_{name}": value for name, value in numbers(score).items() if name not in undefined}
                 counts = zip(HELD_OUT, (score.samples, score.labels), strict=True)
                 self.log(**values, **{name: count for name, count in counts if count}, round=round)

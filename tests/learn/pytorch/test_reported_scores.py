@@ -1,0 +1,129 @@
+"""The scores of a run, against plain torch on the same samples."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torchmetrics import MeanSquaredError
+from torchmetrics.classification import BinaryF1Score, MulticlassAccuracy, MulticlassExactMatch
+from torchmetrics.image import PeakSignalNoiseRatio
+
+import rolecall as rc
+from rolecall import learn
+from rolecall.architectures import ditto, dpsgd, fedavg, fedbuff
+from rolecall.learn import ArrayDataset, TorchModel
+
+
+def run(app):
+    return rc.run_sync(app, engine="sim", seed=0)
+
+
+def make_tagged(length, noise, seed):
+    rng = np.random.default_rng(seed)
+    x = rng.integers(0, 12, (40, 20))
+    y = np.where(rng.random(x.shape) < noise, rng.integers(0, 3, x.shape), x % 3)
+    y[:, length:] = -100
+    return ArrayDataset(x, y)
+
+
+def make_tagger():
+    torch.manual_seed(0)
+    return nn.Embedding(12, 3)
+
+
+def own_loss(outputs, targets):
+    return F.cross_entropy(outputs.flatten(0, 1), targets.flatten())
+
+
+@pytest.mark.parametrize("options", [{}, {"secure": "secagg"}])
+@pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(torch.tensor([1, 2, 5.0])), own_loss])
+def test_client_accuracy_is_a_mean_over_the_labels_with_any_loss(loss, options):
+    parts = [make_tagged(2, 0.9, 1), make_tagged(20, 0, 2), make_tagged(1, 0.5, 3)]
+    net = make_tagger()
+    model = TorchModel(net, loss=loss, metrics={"hits": MulticlassAccuracy(3)})
+    history = run(fedavg.app(model, [(part, part) for part in parts], rounds=3, lr=5.0, **options))
+    net.load_state_dict(history.final.torch())
+    x, y = (torch.tensor(np.concatenate([getattr(part, name) for part in parts])) for name in "xy")
+    assert history.last("client_accuracy") == pytest.approx((net(x).argmax(-1) == y)[y >= 0].float().mean().item())
+    if loss is own_loss:
+        assert history.last("client_loss") == pytest.approx(own_loss(net(x), y).item())
+
+
+def test_a_peer_whose_labels_are_all_ignored_does_not_count_in_the_loss():
+    data, unlabelled = make_tagged(6, 0, 1), make_tagged(0, 0, 2)
+    app = dpsgd.app(make_tagger(), [(data, data), (data, data), (data, unlabelled)], rounds=2, early_stopping=5)
+    history = run(app)
+    own = [history.last("client_loss", role=f"node{number}/worker") for number in (1, 2)]
+    assert history.last("client_loss") == pytest.approx(np.mean(own))
+
+
+def score_grey_values(metrics):
+    torch.manual_seed(0)
+    x, net = torch.rand(30, 6), nn.Sequential(nn.Linear(6, 6), nn.Sigmoid())
+    model = TorchModel(net, loss=nn.BCELoss(), metrics=metrics)
+    return model.evaluate(model.parameters(), ArrayDataset(x, x)).metrics, net(x).detach(), x
+
+
+def test_metrics_of_regression_and_images_get_the_soft_targets_of_bce(caplog):
+    metrics = {"mse": MeanSquaredError(), "psnr": PeakSignalNoiseRatio(1.0), "f1": BinaryF1Score()}
+    found, outputs, targets = score_grey_values(metrics)
+    mse = F.mse_loss(outputs, targets).item()
+    f1 = BinaryF1Score()(outputs, targets > 0.5).item()
+    assert found == pytest.approx({"mse": mse, "psnr": -10 * math.log10(mse), "f1": f1})
+    assert "rounded" not in caplog.text
+
+
+def test_a_function_that_gets_rounded_targets_is_named(caplog):
+    score_grey_values({"mae": lambda outputs, targets: (outputs - targets).abs().mean()})
+    assert "metric 'mae' gets the targets rounded to 0 and 1" in caplog.text
+
+
+@pytest.mark.parametrize("has_sequences", [False, True])
+def test_an_exact_match_of_single_labels_instead_of_sequences_gets_a_warning(has_sequences, caplog):
+    data, model = make_tagged(6, 0.3, 1), TorchModel(make_tagger(), metrics={"exact": MulticlassExactMatch(3)})
+    model.evaluate(model.parameters(), data if has_sequences else ArrayDataset(data.x[:, 0], data.y[:, 0]))
+    assert ("metric 'exact' gets each label as a sample" in caplog.text) == has_sequences
+
+
+def compute_rmse(outputs, targets):
+    return (outputs - targets).square().mean().sqrt()
+
+
+@pytest.mark.parametrize("options", [{}, {"secure": "secagg"}])
+def test_a_model_that_diverges_on_all_clients_does_not_keep_its_earlier_scores(options, caplog):
+    class Spoiling(fedavg.Coordinator):
+        needs = ()
+
+        async def merged(self, sent, params):
+            return await super().merged(sent, params) * (1e25 if self.state.round == 2 else 1)
+
+    x = np.random.default_rng(0).standard_normal((90, 8), dtype=np.float32)
+    model = TorchModel(nn.Linear(8, 1), loss="mse", metrics={"rmse": compute_rmse, "mse": MeanSquaredError()})
+    history = run(fedavg.app(model, ArrayDataset(x, x.sum(1)), clients=3, rounds=3, coordinator=Spoiling, **options))
+    for name in "client_loss", "client_rmse":
+        assert [math.isfinite(value) for _, value in history.curve(name)] == [True, True, False]
+    assert history.best_round == 2 and "no client has a finite loss" in caplog.text
+
+
+def accuracy_only(net, loader, context):
+    return {"accuracy": sum((net(x).argmax(1) == y).sum().item() for x, y in loader) / len(loader.dataset)}
+
+
+@pytest.mark.parametrize("builder", [ditto, fedbuff])
+def test_clients_that_measure_no_loss_report_none_and_personal_models_choose_the_best_round(builder):
+    torch.manual_seed(0)
+    model = TorchModel(nn.Sequential(nn.Flatten(), nn.Linear(64, 10)), evaluate=accuracy_only)
+    options = {"test": learn.test_set("digits")} if builder is ditto else {"buffer_size": 5}
+    history = run(
+        builder.app(model, learn.load("digits"), clients=5, partition="shards(2)", rounds=8, lr=1.0, **options)
+    )
+    own = dict(history.curve("client_accuracy"))
+    assert (
+        history.best_round == max(own, key=own.get) and history.last("client_loss", role="server/coordinator") is None
+    )
+    assert builder is not ditto or history.curve("personal_accuracy") == history.curve("client_accuracy")
