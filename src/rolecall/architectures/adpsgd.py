@@ -31,9 +31,10 @@ from rolecall.architectures.base.peers.sharing import (
     check_method,
     sharing_elements,
 )
-from rolecall.architectures.base.tolerance import ask_optional, overrides
+from rolecall.architectures.base.tolerance import ask_optional, has_own_hook, overrides
 from rolecall.architectures.base.transforming import require_transformed
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
 from rolecall.core.options import Configurable, with_default
 from rolecall.core.scores import NO_PROGRESS
 from rolecall.core.tensors import Tensors
@@ -249,6 +250,8 @@ class ADPSGDWorker(RejoiningReplica):
         await self.aggregator.overwrite(self.current_params)
 
     async def main(self) -> None:
+        if has_own_hook(type(self), "one_round", "finish_round"):
+            warn_once("adpsgd does not call `one_round` or `finish_round`. Override `run_local_steps` instead.")
         if is_newcomer(self) and not self.model_round:
             await self.rejoin_peers()  # first, or its aggregator would answer with the untrained model
         await self.aggregator.start(self.model.parameters())

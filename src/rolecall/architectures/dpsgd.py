@@ -59,6 +59,7 @@ from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.privacy import SecureSum, SecureSumFailed, make_secure
 from rolecall.learn.privacy.names import to_text
 from rolecall.learn.sharing import Full
+from rolecall.learn.sharing.base import average
 
 __all__ = (
     "AdaptThenCombine",
@@ -139,14 +140,14 @@ class DPSGDNode(SharingPeer, GraphPeer):
         """Send a model to the neighbours and return it mixed with theirs; all must call this in the same rounds.
 
         Give a `name` to each further quantity that is mixed, such as a tracked gradient. A sharing method keeps a state
-        for each name, which starts from zeros.
+        for each name, which starts from zeros. The model's name is ""; give it to mix the model several times.
         """
-        self._shared_name = name or ""
+        self._shared_name = name
         try:
             mine = await self.share(params, round)
             return await self.combine_models(mine, await self.received(round, params))
         finally:
-            self._shared_name = ""
+            self._shared_name = None
 
     async def share(self, params: Tensors, round: int) -> SharedModel:
         """Send a model to the current neighbours, and return it with their number."""
@@ -357,6 +358,9 @@ def mixed(mine: SharedModel, received: Mapping[rc.RoleId, SharedModel]) -> Tenso
 
 
 def _weighted_mean(own: Tensors, weights: list[float], others: Mapping[rc.RoleId, Tensors]) -> Tensors:
+    if weights[0] < 0 < (total := sum(weights)):
+        shares = {str(who): weight / total for who, weight in zip(others, weights[1:], strict=True)}
+        return average(own, {str(who): model for who, model in others.items()}, shares)
     return Tensors.mean([own, *others.values()], weights, dtype="float32")
 
 

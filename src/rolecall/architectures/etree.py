@@ -38,6 +38,7 @@ from rolecall.architectures.base.families.rounds import (
     make_trainer,
     require_group_for_rule,
 )
+from rolecall.architectures.base.host import warn_once
 from rolecall.architectures.base.rounds.compression import Codecs, CompressingClient, CompressingRelay, with_codecs
 from rolecall.architectures.base.rounds.min_clients import MinimumSettings
 from rolecall.architectures.base.rounds.trees import WITHOUT_PRIVACY, TreeKeeper, wait_for_heads
@@ -144,6 +145,9 @@ class Reorganized(ETreeCoordinator):
     async def rebuild(self, groups: list[list[rc.RoleId]]) -> None:
         """Assign one group to each existing cluster."""
         plan = dict(zip(self.clusters, groups, strict=False))  # a cluster may have come or gone meanwhile
+        if len(groups) != len(self.clusters):
+            text = "its organizer has made %d groups for %d clusters, so some leaves may train twice or not at all."
+            warn_once(self, None, text, len(groups), len(self.clusters))
         clusters = self.clusters.only(plan).within(quorum=0, deadline_s=self.head_deadline_s)
         replies = await answered(self, clusters.call_each(lambda cluster: Cluster.adopt.bind(plan[cluster])))
         if replies.failures:

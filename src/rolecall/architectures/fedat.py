@@ -25,6 +25,7 @@ from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.rounds.selectors import draw_members
 from rolecall.architectures.base.server.combining import MergingServer
 from rolecall.architectures.base.server.worker import Job, Push
+from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.core.groups import count_share
 from rolecall.core.ids import natural_key
 from rolecall.core.options import with_default
@@ -96,8 +97,8 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
 
     def candidates(self) -> Iterator[rc.RoleId]:
         timed = self.tiering.latencies_s
-        # Search the idle clients only if there is one to find. An override of `may_start` may have held one back.
-        may_hold_back = type(self).may_start is not FedATServer.may_start
+        # Search the idle clients only if there is one to find. An override may have held one back.
+        may_hold_back = type(self).may_start is not FedATServer.may_start or has_own_hook(type(self), "candidates")
         timing = 0 if may_hold_back else len(self._timed_since_s)
         has_untimed = len(self.progress.clocks) > len(timed) + timing
         for client in [client for client in self.clocks.idle if client not in timed] if has_untimed else ():

@@ -107,8 +107,9 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
         return min(self.buffer_size, workers) if self.distinct else self.buffer_size
 
     async def flush(self) -> None:
-        """Take a step with the updates in the buffer, and empty it."""
-        self.buffer = UpdateBuffer(optimizer=await self._apply_buffer(self.buffer))
+        """Take a step with the updates in the buffer, if any, and empty it."""
+        if self.buffer.senders:
+            self.buffer = UpdateBuffer(optimizer=await self._apply_buffer(self.buffer))
 
     async def _apply_buffer(self, buffer: UpdateBuffer) -> OptimizerState:
         params, count = self.params, len(buffer.senders)

@@ -30,7 +30,7 @@ RUN_MODEL: Final = "is_run_model"
 Logged as False with scores that do not rank the run's rounds, and are therefore never the default main metric.
 """
 
-HELD_OUT: Final = ("held_out_samples", "held_out_labels")
+HELD_OUT: Final = ("held_out_samples", "held_out_labels", "held_out_accuracy_labels")
 """Logged by a peer with its `client_` scores, as their weights in the mean over peers; see `Score.labels`."""
 
 TESTED_SAMPLES: Final = "tested_samples"
@@ -87,7 +87,8 @@ def weight_of(name: str, values: Mapping[str, object]) -> float:
     """Return the weight of a role's value of a metric in the mean over roles, given what was logged with it."""
     if not name.startswith("client_"):
         return 1
-    samples, labels = map(values.get, HELD_OUT)
+    samples, labels, classified = map(values.get, HELD_OUT)
+    labels = classified if classified and name == "client_accuracy" else labels
     weight = labels if labels and name.removeprefix("client_") in MEASURES else samples
     return weight if isinstance(weight, int | float) and 0 < weight < math.inf else 1
 

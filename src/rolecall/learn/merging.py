@@ -303,8 +303,8 @@ def apply_rule(rule: Rule, updates: Sequence[Update], like: Tensors | None = Non
         who, known = getattr(rule, "__name__", type(rule).__name__), [like or (), *models]
         warn_of_changed_constants(who, result, models)
         if added := [name for name in result if not any(name in each for each in known)]:
-            cure = "Return only the names of the updates, which lack frozen and personal layers and tied copies"
-            warn_once(f"{who} returns {added[0]!r}, which the model does not have. {cure}.", key=f"names of {who}")
+            cure = "Return only the updates' names, without frozen or personal layers and tied copies"
+            warn_once(f"{who} returns {added[0]!r}, which no update has. {cure}.", key=f"names of {who}")
     return keep_parts(result, models[0] if models else None)
 
 

@@ -112,6 +112,8 @@ def _by_name(measured: Iterable[Measured]) -> dict[str, list[tuple[float, int]]]
 
 def get_weight(measured: Measured, name: str) -> int:
     """Return the weight of a metric in a mean."""
+    if isinstance(measured, Score) and measured.accuracy_labels and name == "accuracy":
+        return measured.accuracy_labels
     if isinstance(measured, Score) and measured.labels is not None and name in ("accuracy", "loss"):
         return measured.labels
     return measured.samples
@@ -138,7 +140,9 @@ def weighted_metrics(scores: Iterable[Score]) -> Score:
     accuracy, loss = (means.pop(name, math.nan) for name in ("accuracy", "loss"))
     has_labels = any(item.labels is not None for item in items)
     labels = sum(get_weight(item, "loss") for item in items) if has_labels else None
-    return Score(accuracy, loss, samples, means, labels)
+    classified = sum(get_weight(item, "accuracy") for item in items)
+    has_own = any(item.accuracy_labels for item in items)
+    return Score(accuracy, loss, samples, means, labels, accuracy_labels=classified if has_own else None)
 
 
 def describe_states(score: Score, limit: float = math.inf) -> set[StateSpec]:

@@ -181,6 +181,7 @@ class Score(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `accuracy` is NaN for regression. If a sample has several labels, such as the tokens of a text, `labels` is the
     number over which accuracy and loss were averaged. `states` are summed over clients for pooled metrics.
+    `accuracy_labels` is that number for the accuracy alone, if the loss was averaged in another way.
     """
 
     accuracy: float
@@ -189,6 +190,7 @@ class Score(msgspec.Struct, frozen=True, omit_defaults=True):
     metrics: dict[str, float] = {}
     labels: int | None = None
     states: Tensors = NO_TENSORS
+    accuracy_labels: int | None = None
 
 
 @runtime_checkable

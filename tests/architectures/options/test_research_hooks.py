@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 
 import msgspec
 import numpy as np
@@ -12,8 +13,30 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import allreduce, asp, dpsgd, ebsp, fedasync, pdp, prsgd, ps, ssp
-from rolecall.architectures.base import GradientServer, Job, ParameterServer, PushWorker, parameter_server_app
+from rolecall.architectures import (
+    adpsgd,
+    allreduce,
+    asp,
+    dpsgd,
+    ebsp,
+    etree,
+    fedasync,
+    fedat,
+    fedavg,
+    fedbuff,
+    pdp,
+    prsgd,
+    ps,
+    ssp,
+)
+from rolecall.architectures.base import (
+    GradientServer,
+    Job,
+    Organizer,
+    ParameterServer,
+    PushWorker,
+    parameter_server_app,
+)
 from rolecall.learn import MLP, LogisticRegression, Objective
 
 UNEQUAL = {"clients": 3, "devices": [1, 0.7, 0.4], "rounds": 4, "seed": 1}
@@ -39,8 +62,9 @@ def watch_pulls(pulled):
     return Watching()
 
 
+@pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize(("builder", "server"), SERVERS[:4])
-def test_assign_sees_the_model_that_the_worker_pulls(builder, server):
+def test_assign_sees_the_model_that_the_worker_pulls_and_does_not_change_the_steps(builder, server, shards):
     pulled, seen = [], []
 
     class Remembering(server):
@@ -48,33 +72,131 @@ def test_assign_sees_the_model_that_the_worker_pulls(builder, server):
             seen.extend([self.params] * worker.startswith("client1"))
             return super().assign(worker)
 
-    run(builder.app(MLP, "digits", coordinator=Remembering, objective=watch_pulls(pulled), **UNEQUAL))
+    options = {"objective": watch_pulls(pulled), "shards": shards, **UNEQUAL}
+    final = run(builder.app(MLP, "digits", coordinator=Remembering, **options)).final
     assert len(pulled) >= 4 and all(np.array_equal(a.flat, b.flat) for a, b in zip(seen, pulled, strict=False))
+    assert final == run(builder.app(MLP, "digits", **options)).final
+
+
+def prune(server):
+    server.set_model(server.params.like(np.where(np.arange(server.params.size) % 2, server.params.flat, 0)))
 
 
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize(("builder", "server"), SERVERS)
-def test_weights_that_after_job_prunes_stay_zero(builder, server, shards, caplog):
-    class Pruning(server):
+def test_pruning_before_the_step_gets_a_warning_whose_advice_works(builder, server, shards, caplog):
+    class Early(server):
         async def after_job(self):
             await super().after_job()
-            self.set_model(self.params.like(np.where(np.arange(self.params.size) % 2, self.params.flat, 0)))
+            prune(self)
+
+    class Advised(server):
+        def assign(self, worker):
+            prune(self)
+            return super().assign(worker)
+
+        async def finish_round(self):
+            await super().finish_round()
+            prune(self)
 
     pulled = []
-    app = builder.app(MLP, "digits", coordinator=Pruning, objective=watch_pulls(pulled), shards=shards, **UNEQUAL)
+    app = builder.app(MLP, "digits", coordinator=Advised, objective=watch_pulls(pulled), shards=shards, **UNEQUAL)
     final = run(app).final
     assert not final.flat[::2].any() and not pulled[-1].flat[::2].any() and final.flat[1::2].all()
-    assert "lacks the latest steps" not in caplog.text
+    assert not caplog.text
+    run(builder.app(MLP, "digits", coordinator=Early, shards=shards, **UNEQUAL))
+    assert "`after_job` changes the model before the step" in caplog.text
 
 
-@pytest.mark.parametrize(("builder", "server"), SERVERS)
-def test_an_after_job_that_only_reads_does_not_change_the_steps(builder, server):
-    class Reading(server):
-        async def after_job(self):
-            await super().after_job()
+def test_may_start_sees_one_version_for_all_workers_that_start_together():
+    seen = {}
 
-    plain, watched = (run(builder.app(MLP, "digits", coordinator=each, **UNEQUAL)) for each in (None, Reading))
-    assert plain.final == watched.final
+    class Waiting(GradientServer):
+        def may_start(self, worker, clocks):
+            seen.setdefault((self.state.round, self.jobs_done), set()).add(self.version)
+            return self.jobs_done % 2 == 0 or not clocks.busy
+
+        def assign(self, worker):
+            return Job()
+
+    run(parameter_server_app("own", Waiting, MLP, "digits", UNEQUAL))
+    assert set(map(len, seen.values())) == {1}
+
+
+@pytest.mark.parametrize(
+    ("builder", "server", "options"),
+    [(fedbuff, fedbuff.FedBuffServer, {"concurrency": 2}), (asp, asp.AsynchronousServer, {"fraction": 0.25})],
+)
+def test_sorted_candidates_keep_the_limit_of_busy_workers(builder, server, options):
+    busy = []
+
+    class Sorting(server):
+        def candidates(self):
+            return sorted(super().candidates())
+
+        def assign(self, worker):
+            busy.append(len(self.clocks.busy))
+            return super().assign(worker)
+
+    run(builder.app(MLP, "digits", clients=8, rounds=2, coordinator=Sorting, **options))
+    assert max(busy) == 2
+
+
+def test_a_tier_continues_after_candidates_has_passed_over_a_client():
+    class Picky(fedat.FedATServer):
+        def candidates(self):
+            return [each for each in super().candidates() if each.home != "client1" or self.state.round != 1]
+
+    app = fedat.app(MLP, "digits", clients=4, tiers=2, rounds=8, devices=[1, 0.9, 0.5, 0.4], coordinator=Picky)
+    merged = [tier for _, tier in run(app).curve("merged_tier")]
+    assert merged.count(1) > merged.count(2)
+
+
+def test_flushing_an_empty_buffer_does_nothing():
+    class Flushing(fedbuff.FedBuffServer):
+        async def finish_round(self):
+            await self.flush()
+
+    options = {"clients": 4, "rounds": 2, "buffer_size": 2}
+    plain, flushed = (run(fedbuff.app(MLP, "digits", coordinator=each, **options)) for each in (None, Flushing))
+    assert plain.final == flushed.final
+
+
+@pytest.mark.parametrize("upload", [None, "half"])
+@pytest.mark.parametrize("is_ignored", [True, False])
+def test_limits_that_call_round_replaces_get_a_warning(is_ignored, upload, caplog):
+    class Hasty(fedavg.Coordinator):
+        async def ask(self, chosen, round, params):
+            group = self.trainers.only(chosen)
+            return await self.call_round(group.within(enough=2), fedavg.Trainer.train, params, round)
+
+    class Impatient(fedavg.Coordinator):
+        def patient(self, members):
+            return members.within(enough=2)
+
+    history = run(fedavg.app(MLP, "digits", coordinator=Hasty if is_ignored else Impatient, upload=upload, **UNEQUAL))
+    assert ("Override `patient`" in caplog.text) == is_ignored
+    assert history.last("clients") == (3 if is_ignored else 2)
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_an_organizer_with_another_number_of_groups_gets_a_warning(count, caplog):
+    class Dealing(Organizer):
+        @rc.service
+        async def organize(self, groups: int) -> list[list[rc.RoleId]]:
+            return [list(self.clients.ids[at::count]) for at in range(count)]
+
+    run(rc.replace(etree.app(MLP, "digits", clients=6, rounds=1, organize_every=1), "node1/organizer", Dealing))
+    assert (f"{count} groups for 2 clusters" in caplog.text) == (count != 2)
+
+
+def test_a_hook_that_adpsgd_does_not_call_gets_a_warning(caplog):
+    class Own(adpsgd.ADPSGDWorker):
+        async def one_round(self, params, round):
+            return params
+
+    run(adpsgd.app(MLP, "digits", clients=4, topology="ring", rounds=1, trainer=Own))
+    assert "does not call `one_round` or `finish_round`" in caplog.text
 
 
 class Mixing(ParameterServer):
@@ -100,17 +222,23 @@ def test_a_server_or_worker_that_converts_the_pushes_itself_gets_no_warning(capl
             push = await super().compute_push(params, job)
             return msgspec.structs.replace(push, values=params - push.values)
 
-    for server, options in (Negating, {"pushes": "change"}), (Mixing, {"worker": Training}):
+    class Constructed(PushWorker):
+        def __init__(self, **options):
+            super().__init__(pushes="model", **options)
+
+    cases = (Negating, {"pushes": "change"}), (Mixing, {"worker": Training}), (Mixing, {"worker": Constructed})
+    for server, options in cases:
         losses = run(parameter_server_app("own", server, MLP, "digits", UNEQUAL, **options)).curve("loss")
         assert losses[-1][1] < losses[0][1] and "pushes=" not in caplog.text
 
 
-def test_the_steps_of_a_job_for_a_gradient_get_a_warning(caplog):
-    class Assigning(asp.AsynchronousServer):
+@pytest.mark.parametrize(("builder", "server", "steps"), [(*SERVERS[0], 5), (fedasync, fedasync.FedAsyncServer, 0)])
+def test_steps_of_a_job_that_are_ignored_get_a_warning(builder, server, steps, caplog):
+    class Assigning(server):
         def assign(self, worker):
-            return Job(local_steps=5)
+            return Job(local_steps=steps)
 
-    run(asp.app(MLP, "digits", coordinator=Assigning, **UNEQUAL))
+    run(builder.app(MLP, "digits", coordinator=Assigning, **UNEQUAL))
     assert "`epochs` and `local_steps` of its job have no effect" in caplog.text
 
 
@@ -189,12 +317,13 @@ def test_gradient_tracking_with_choco_has_an_estimate_for_each_name_also_after_a
 @pytest.mark.parametrize(
     ("sharing", "warns"), [("choco(0.3)", True), ("topk(0.3)", True), ("half", False), (None, False)]
 )
-def test_mixing_twice_with_one_sharing_state_gets_a_warning(sharing, warns, caplog):
+@pytest.mark.parametrize("name", [None, ""])
+def test_mixing_twice_with_one_sharing_state_gets_a_warning_unless_it_is_declared(name, sharing, warns, caplog):
     class Unnamed(Tracking):
-        tracker_name = None
+        tracker_name = name
 
     run(build_tracking(Unnamed, 2, sharing))
-    assert ("name=" in caplog.text) == warns
+    assert ("name=" in caplog.text) == (warns and name is None)
 
 
 @pytest.mark.parametrize("names", ["abc", "aaa"])
@@ -214,7 +343,7 @@ def test_each_named_gossip_step_samples_other_coordinates(names):
     assert len(changed) == 4 * 2 * 3
 
 
-@pytest.mark.parametrize("sharing", ["lossless", "half", "topk(1.0)"])
+@pytest.mark.parametrize("sharing", [None, "lossless", "half", "topk(1.0)"])
 def test_a_negative_own_mixing_weight_is_applied_with_any_sharing(sharing):
     class Relaxed(dpsgd.DPSGDNode):
         def mixing_weights(self, degree, degrees):
@@ -260,9 +389,30 @@ class TorchMomentum:
         self.sgd.load_state_dict(saved)
 
 
-@pytest.mark.parametrize("optimizer", [SlowMomentum, TorchMomentum])
-@pytest.mark.parametrize("builder", [allreduce, prsgd])
-def test_a_worker_that_catches_up_gets_the_state_dict_of_the_outer_optimizer(builder, optimizer):
+class LazyMomentum(TorchMomentum):
+    def __init__(self):
+        self.sgd = None
+
+    def step(self, params, mean, state):
+        if self.sgd is None:
+            super().__init__()
+        return super().step(params, mean, state)
+
+
+@dataclasses.dataclass
+class Record:
+    velocity: rc.Tensors | None
+
+
+class RecordedMomentum(SlowMomentum):
+    def state_dict(self):
+        return {"record": Record(self.velocity)}
+
+    def load_state_dict(self, saved):
+        self.velocity = saved["record"].velocity
+
+
+def run_with_crash(builder, optimizer):
     options = {"clients": 4, "rounds": 30, "devices": [1] * 4, "deadline_s": 5, "lr": 0.05, "optimizer": optimizer()}
 
     async def main():
@@ -271,6 +421,25 @@ def test_a_worker_that_catches_up_gets_the_state_dict_of_the_outer_optimizer(bui
             sim.at(sim.time_s).crash("node3", how="reset", for_s=0.1)
             return await sim.finished()
 
-    history = rc.simulate(main, seed=1)
+    return rc.simulate(main, seed=1)
+
+
+@pytest.mark.parametrize("optimizer", [SlowMomentum, TorchMomentum])
+@pytest.mark.parametrize("builder", [allreduce, prsgd])
+def test_a_worker_that_catches_up_gets_the_state_dict_of_the_outer_optimizer(builder, optimizer):
+    history = run_with_crash(builder, optimizer)
     first, *others = history.models.values()
     assert history.last("caught_up") and others == [first] * 3
+
+
+def test_an_outer_optimizer_may_have_no_state_dict_before_its_first_step():
+    apps = (
+        prsgd.app(LogisticRegression, "digits", rounds=3, optimizer=each()) for each in (LazyMomentum, TorchMomentum)
+    )
+    lazy, eager = map(run, apps)
+    assert lazy.final == eager.final
+
+
+def test_a_worker_continues_with_a_warning_if_the_state_dict_cannot_be_sent(caplog):
+    assert len(run_with_crash(prsgd, RecordedMomentum).curve("caught_up")) == 1
+    assert "did not get the state of RecordedMomentum" in caplog.text

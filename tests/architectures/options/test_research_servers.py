@@ -112,4 +112,4 @@ def test_a_rule_that_adds_tensors_to_the_model_is_named_as_the_cause_of_the_fail
 
     with pytest.raises(rc.errors.ApplicationFailed):
         run(builder, rule=with_frozen)
-    assert "with_frozen returns 'frozen.weight', which the model does not have" in caplog.text
+    assert "with_frozen returns 'frozen.weight', which no update has" in caplog.text

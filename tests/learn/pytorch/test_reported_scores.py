@@ -37,7 +37,7 @@ def make_tagger():
 
 
 def own_loss(outputs, targets):
-    return F.cross_entropy(outputs.flatten(0, 1), targets.flatten())
+    return F.cross_entropy(outputs.mT, targets, reduction="none").sum(1).mean()
 
 
 @pytest.mark.parametrize("options", [{}, {"secure": "secagg"}])
@@ -52,6 +52,14 @@ def test_client_accuracy_is_a_mean_over_the_labels_with_any_loss(loss, options):
     assert history.last("client_accuracy") == pytest.approx((net(x).argmax(-1) == y)[y >= 0].float().mean().item())
     if loss is own_loss:
         assert history.last("client_loss") == pytest.approx(own_loss(net(x), y).item())
+
+
+def test_peers_count_by_their_labels_in_the_accuracy_and_by_their_rows_in_an_own_loss():
+    parts, net = [make_tagged(2, 0.9, 1), make_tagged(20, 0, 2), make_tagged(1, 0.5, 3)], make_tagger()
+    history = run(dpsgd.app(TorchModel(net, loss=own_loss), [(part, part) for part in parts], rounds=2, lr=1.0))
+    for name, weights in ("client_accuracy", [2, 20, 1]), ("client_loss", None):
+        own = [history.last(name, role=f"node{number}/worker") for number in (1, 2, 3)]
+        assert history.last(name) == pytest.approx(np.average(own, weights=weights))
 
 
 def test_a_peer_whose_labels_are_all_ignored_does_not_count_in_the_loss():
@@ -70,17 +78,34 @@ def score_grey_values(metrics):
 
 
 def test_metrics_of_regression_and_images_get_the_soft_targets_of_bce(caplog):
-    metrics = {"mse": MeanSquaredError(), "psnr": PeakSignalNoiseRatio(1.0), "f1": BinaryF1Score()}
+    class Derived(MeanSquaredError):
+        pass
+
+    metrics = {
+        "mse": MeanSquaredError(),
+        "derived": Derived(),
+        "psnr": PeakSignalNoiseRatio(1.0),
+        "f1": BinaryF1Score(),
+    }
     found, outputs, targets = score_grey_values(metrics)
     mse = F.mse_loss(outputs, targets).item()
     f1 = BinaryF1Score()(outputs, targets > 0.5).item()
-    assert found == pytest.approx({"mse": mse, "psnr": -10 * math.log10(mse), "f1": f1})
+    assert found == pytest.approx({"mse": mse, "derived": mse, "psnr": -10 * math.log10(mse), "f1": f1})
     assert "rounded" not in caplog.text
 
 
-def test_a_function_that_gets_rounded_targets_is_named(caplog):
-    score_grey_values({"mae": lambda outputs, targets: (outputs - targets).abs().mean()})
-    assert "metric 'mae' gets the targets rounded to 0 and 1" in caplog.text
+class LastError:
+    def update(self, outputs, targets):
+        self.error = (outputs - targets).abs().mean()
+
+    def compute(self):
+        return self.error
+
+
+@pytest.mark.parametrize(("name", "metric"), [("mae", F.l1_loss), ("last", LastError())])
+def test_an_own_metric_that_gets_rounded_targets_is_named(name, metric, caplog):
+    score_grey_values({name: metric})
+    assert f"metric {name!r} gets the targets rounded to 0 and 1" in caplog.text
 
 
 @pytest.mark.parametrize("has_sequences", [False, True])
@@ -108,6 +133,16 @@ def test_a_model_that_diverges_on_all_clients_does_not_keep_its_earlier_scores(o
     for name in "client_loss", "client_rmse":
         assert [math.isfinite(value) for _, value in history.curve(name)] == [True, True, False]
     assert history.best_round == 2 and "no client has a finite loss" in caplog.text
+
+
+def test_a_loss_that_is_nan_from_the_first_round_after_a_resume_is_logged(tmp_path):
+    def evaluate(net, loader, context):
+        return {"loss": math.nan if resume else 1.0, "accuracy": 0.5}
+
+    for rounds, resume in (2, None), (3, "last"):
+        app = fedavg.app(TorchModel(make_tagger(), evaluate=evaluate), make_tagged(6, 0, 1), clients=2, rounds=rounds)
+        history = rc.run_sync(app, engine="sim", seed=0, checkpoints=tmp_path, resume=resume)
+    assert math.isnan(history.last("client_loss", role="server/coordinator"))
 
 
 def accuracy_only(net, loader, context):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterable
 from contextlib import AbstractContextManager, contextmanager, suppress
 from math import inf
@@ -15,18 +16,18 @@ import numpy as np
 import rolecall as rc
 from rolecall.core.context import Priority, prioritized
 from rolecall.core.endpoints import InboxEnd, SentMessage
-from rolecall.core.errors import NotEncodable
+from rolecall.core.errors import RolecallError, summary_of
 from rolecall.core.privacy_account import PrivacyRelease, Spending
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import RESTARTING
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn import OptimizerState, seed_for
-from rolecall.runtime.hosting.contents import annotated_type, kind_of, load_content, read_content
+from rolecall.runtime.hosting.contents import SCALARS, annotated_type, kind_of, list_members, load_content, read_content
 from rolecall.runtime.hosting.elements import built
 from rolecall.runtime.hosting.waits import OpenWait, explain_condition
 from rolecall.wire import decode, encode
-from rolecall.wire.serialization.extensions import keeping_torch
+from rolecall.wire.serialization.extensions import is_torch, keeping_torch
 from rolecall.wire.serialization.limits import ANY_SIZE
 
 SMALL_BYTES: Final = 4 << 20
@@ -95,25 +96,35 @@ def resume_optimizer(role: rc.Role, kept: Any, state: OptimizerState) -> Optimiz
     return state if before in ("", name) else OptimizerState()
 
 
-def copy_content(element: object) -> list[Array] | None:
-    """Return an element's `state_dict()` or `snapshot()` for another node; None if it has none that can be sent."""
+def copy_content(element: object) -> list[Array]:
+    """Return an element's `state_dict()` or `snapshot()` for another node; empty if it has none that can be sent."""
     if kind_of(element) in ("methods", "state"):
-        with suppress(NotEncodable), keeping_torch():
-            return [np.array(np.frombuffer(segment, np.uint8)) for segment in encode(read_content(element))]
-    return None
+        with suppress(Exception), keeping_torch():  # an element may build its state at its first use
+            content = read_content(element)
+            if annotated_type(element) is not Any or _is_plain(content):
+                return [np.array(np.frombuffer(segment, np.uint8)) for segment in encode(content)]
+    return []
 
 
-def adopt_content(role: rc.Role, element: object, copied: list[Array] | None) -> None:
-    """Load another node's `copy_content` into an element, or warn that its state could not be sent."""
-    name = type(element).__name__
-    if copied is not None:
-        with keeping_torch():
+def _is_plain(content: Any) -> bool:
+    """Return whether a value arrives as it is where no type is declared, apart from tuples, which become lists."""
+    if type(content) in (dict, OrderedDict, list, tuple):
+        return all(map(_is_plain, list_members(content, None).values()))
+    return type(content) in SCALARS or isinstance(content, Tensors | np.ndarray | np.generic) or is_torch(content)
+
+
+def adopt_content(role: rc.Role, element: object, copied: list[Array]) -> None:
+    """Load another node's `copy_content` into an element, or warn that it keeps its own state."""
+    if kind_of(element) not in ("methods", "state"):
+        return
+    name, why = type(element).__name__, "only tensors and plain data can be sent"
+    try:
+        if copied:
             content = decode([array.data for array in copied], annotated_type(element), limits=ANY_SIZE)
-        load_content(element, copy.deepcopy(content), f"{role.id}: {name}")
-    elif kind_of(element) in ("methods", "state"):
-        warn_once(
-            role, name, "did not get the state of %s from its peer. Keep only tensors and plain data in it.", name
-        )
+            return load_content(element, copy.deepcopy(content), name)
+    except RolecallError as error:
+        why = summary_of(error).rstrip(".")
+    warn_once(role, name, "did not get the state of %s from its peer, so their models will differ: %s.", name, why)
 
 
 def derive_data_seed(role: rc.Role) -> int:

@@ -107,9 +107,15 @@ class Tolerant(rc.Role):
 
         `extra` holds a third argument for each member.
         """
+        self._warn_of_own_limits(members)
         if extra is None:
             return self.patient(members).call(channel, params, round)
         return self.patient(members).call_each(lambda who: channel.bind(params, round, extra[who]))
+
+    def _warn_of_own_limits(self, members: rc.Group[Any]) -> None:
+        given = members._within  # pyright: ignore[reportPrivateUsage]
+        if given != Within() and given != self.patient(members)._within:  # pyright: ignore[reportPrivateUsage]
+            warn_once(self, None, "`call_round` replaces what `within` has set. Override `patient` to set limits.")
 
     async def answers(self, call: Awaitable[rc.Replies[Answer]], round: int) -> rc.Replies[Answer]:
         """Return the replies to a round's call; if there are too few, report the members that failed and raise."""

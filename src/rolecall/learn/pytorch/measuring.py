@@ -93,10 +93,11 @@ class Measurement:
                 cure = "For a value per sequence or image, use evaluate="
                 warn_once(f"metric {name!r} gets each label as a sample. {cure}.")
             _called(name, partial(each.update, loss), *batch)
+        own = [*self._functions, *(name for name, each in self._objects.items() if each.is_own)]
+        if own and isinstance(loss, Logits) and targets.is_floating_point() and not targets.equal(targets.round()):
+            cure = "For the exact ones, use a regression metric of torchmetrics, or give loss= as your own function"
+            warn_once(f"metric {own[0]!r} gets the targets rounded to 0 and 1. {cure}.")
         if self._functions:
-            if isinstance(loss, Logits) and targets.is_floating_point() and not targets.equal(targets.round()):
-                cure = "For the exact ones, use a regression metric of torchmetrics, or give loss= as your own function"
-                warn_once(f"metric {next(iter(self._functions))!r} gets the targets rounded to 0 and 1. {cure}.")
             self._batches.append(compared)
 
     def states(self) -> Tensors:

@@ -27,6 +27,7 @@ from rolecall.learn.pytorch.reading import HALF_PRECISION, Inputs, run, set_mode
 Pair = tuple[Any, Any]
 Scale = Literal["logits", "labels", "unknown"]
 """What outputs are: logits, estimates of the labels 0 and 1 that may exceed these, or logits or probabilities."""
+_OF_NUMBERS: Final = ("torchmetrics.regression.", "torchmetrics.image.")
 _EDGE: Final = 1e-6
 _LAYERS: Final = ("Addmm", "Convolution", "Linear")
 _RESHAPING: Final = (
@@ -55,7 +56,8 @@ class MetricCopy:
         self._task, self._is_regression = get_task(self.metric), widen_regression(self.metric)
         kind = find_library_class(metric)
         self._is_known, self._is_perplexity = kind.__module__.startswith("torchmetrics."), kind.__name__ == "Perplexity"
-        self._takes_numbers = self._is_regression or kind.__module__.startswith("torchmetrics.image.")
+        self._takes_numbers = self._is_regression or kind.__module__.startswith(_OF_NUMBERS)
+        self.is_own = not self._is_known and self._task is None
         self.goes_by_sample = self._task == "Multiclass" and (
             kind.__name__.endswith("ExactMatch") or getattr(metric, "multidim_average", None) == "samplewise"
         )

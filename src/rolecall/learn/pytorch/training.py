@@ -406,9 +406,10 @@ def score(
     module.eval()
     _test_batches(module, data, reader, stream, technique, borrow, add)
     metrics = measurement.values()
-    count = hits.count or losses.count  # the latter follows weights of classes, or the rows with a user's loss
-    labels = None if count == len(data) else int(count)
-    return Score(metrics.pop("accuracy", hits.value), losses.value, len(data), metrics, labels, measurement.states())
+    labels = int(hits.count) if hits.count == losses.count != len(data) else None
+    classified = int(hits.count) if labels is None and hits.count not in (0, len(data)) else None
+    accuracy = metrics.pop("accuracy", hits.value)
+    return Score(accuracy, losses.value, len(data), metrics, labels, measurement.states(), classified)
 
 
 def _test_batches(

@@ -121,14 +121,16 @@ class CommonStepping(rc.Extension, RejoiningReplica):
 
     def describe_model(self) -> CommonModel:
         found = super().describe_model()
-        content = self.content_before_step or copy_content(self.outer_optimizer)
-        return structs.replace(found, extra=[found.extra, self.common_state, *(content or ())])
+        content = self.content_before_step
+        content = copy_content(self.outer_optimizer) if content is None else content
+        return structs.replace(found, extra=[found.extra, self.common_state, *content])
 
     async def adopt_model(self, found: CommonModel) -> None:
         extra, common, *content = found.extra
-        adopt_content(self, self.outer_optimizer, content or None)
-        self.content_before_step = None
         self.common_state, self.next_common_state = msgspec.convert(common, CommonState), None
+        self.content_before_step = None
+        if self.common_state.has_stepped:
+            adopt_content(self, self.outer_optimizer, content)
         await super().adopt_model(structs.replace(found, extra=extra))
 
 
@@ -164,8 +166,8 @@ async def apply_outer_optimizer(role: Replica, start: Tensors, result: Tensors) 
         following = structs.replace(role.common_state, transforms=TransformState(), has_stepped=True)
         state = resume_optimizer(role, following, following.optimizer)
         if role.outer_optimizer is not None:
-            before = role.content_before_step
-            role.content_before_step = before or await merging(role, start, copy_content, role.outer_optimizer)
+            if role.content_before_step is None:
+                role.content_before_step = await merging(role, start, copy_content, role.outer_optimizer)
             result, state = await merging(role, start, step_trained, role.outer_optimizer, start, result, state)
         if isinstance(role, Transforming):
             _copy_result_state(role.transform_state, following.transforms)

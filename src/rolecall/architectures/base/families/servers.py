@@ -100,7 +100,8 @@ def _warn_of_other_pushes(app: rc.App) -> None:
     worker, receives = role_class(spec), getattr(server, "receives", None)
     pushes = spec.options.get("pushes", getattr(worker, "pushes", None))
     is_declared = receives and (has_own_hook(server, "receives") or not has_own_hook(server, "on_update"))
-    if is_declared and pushes in get_args(Pushed) and pushes != receives and not has_own_hook(worker, "compute_push"):
+    may_differ = has_own_hook(worker, "compute_push", "__init__", "__post_init__", "setup")
+    if is_declared and pushes in get_args(Pushed) and pushes != receives and not may_differ:
         text = "%s takes each push for a %s, but %s pushes a %s, so training goes wrong. Give pushes=%r."
         logger.warning(text, server.__name__, receives, worker.__name__, pushes, receives)
 

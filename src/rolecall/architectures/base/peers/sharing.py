@@ -127,7 +127,7 @@ class SharingRole(Tolerant):
 
 
 class NamedSharingStates(msgspec.Struct):
-    """The states of the sharing `method` for quantities other than the model; `params` says that they are none."""
+    """The states of the sharing `method` for quantities other than the model; `params` says that this is no model."""
 
     params: None = None
     method: str = ""
@@ -145,9 +145,9 @@ class SharingPeer(SharingRole, Peer):
     _has_other_averages: ClassVar[bool] = False
     _has_encoded = False
     named_sharing = OptionalState(NamedSharingStates)
-    _shared_name = ""
-    """What is being shared, unless it is the model."""
-    _shared_in_round: tuple[str, ...] = ()
+    _shared_name: str | None = None
+    """The `name` of the running `mix_with_neighbours`; the hooks between it and the sharing method take none."""
+    _shared_in_round: tuple[str | None, ...] = ()
 
     async def setup(self) -> None:
         await super().setup()
@@ -264,9 +264,10 @@ class SharingPeer(SharingRole, Peer):
 
     def _note_sharing(self, *, is_first: bool) -> None:
         self._shared_in_round = (*(() if is_first else self._shared_in_round), self._shared_name)
-        if self._shared_in_round.count("") == 2 and self.has_sharing_method and type(self.sharing_method) is not Full:
+        if self._shared_in_round.count(None) == 2 and self.has_sharing_method and type(self.sharing_method) is not Full:
             problem = "it mixes several times in a round, with one state and the same random numbers of sharing="
-            warn_once(f"{self._class_name}: {problem}. Give `mix_with_neighbours` a name= for each quantity.")
+            cure = 'Give `mix_with_neighbours` a name= for each quantity, or name="" for CHOCO steps on the model'
+            warn_once(f"{self._class_name}: {problem}. {cure}.")
 
     async def _encode_shared(self, params: Tensors, step: int) -> Encoded:
         if not self._shared_name:

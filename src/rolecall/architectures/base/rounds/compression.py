@@ -180,6 +180,7 @@ class CompressingServer(Tolerant, CodecRole):
             problem = "it sends a model that `prepare_download` did not return, so download= would have no effect"
             hint = "Pass the model through it. An override of it runs after the codec, so change the model in `round`"
             raise ConfigError(str(self.id), problem, hint=hint)
+        self._warn_of_own_limits(members)
         work, buffers = channel.name, params.only("statistics", "counter")
 
         version = self.downlink.version

@@ -37,6 +37,7 @@ class SamplingServer(ParameterServer):
         limit = self._limit_busy_workers()
         if limit is None:
             return super().candidates()
+        self._most_busy = limit
         workers = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
         order = _draw_order(self.rng(f"select {self.jobs_done}", self.state.round), len(workers))
         return takewhile(lambda _: len(self.clocks.busy) < limit, (workers[index] for index in order))

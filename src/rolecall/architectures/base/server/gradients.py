@@ -13,7 +13,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.server.combining import SamplingServer
 from rolecall.architectures.base.server.parameter_server import ParameterServer, blend_statistics
-from rolecall.architectures.base.server.worker import Push
+from rolecall.architectures.base.server.worker import Job, Push
 from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.architectures.base.transforming import has_transforms, transform_change
 from rolecall.core.errors import ConfigError
@@ -96,16 +96,24 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
         self._samples += update.samples
 
     async def finish_round(self) -> None:
-        await self._apply_pending()
+        await self._step_if_due()
         await self._collect_model()
 
-    def _is_pull_next(self) -> bool:
-        clocks = self.clocks
-        if has_own_hook(type(self), "may_start", "candidates", "is_round_over"):  # they may depend on `after_job`
-            return not clocks.busy
-        return not clocks.busy or self.is_round_over() or any(self.may_start(each, clocks) for each in clocks.idle)
+    async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
+        await self._step_if_due()
+        await super()._send_jobs(jobs)
 
-    async def _apply_pending(self) -> None:
+    async def _prepare_assignment(self) -> None:
+        await self._step_if_due()
+
+    async def _call_after_job(self) -> None:
+        version = self.version
+        await self.after_job()
+        if self.version != version and self._stalenesses:
+            text = "`after_job` changes the model before the step along the last gradient. To act after each step, %s."
+            warn_once(self, None, text, "override `set_model` or, with shards, `assign` and `finish_round`")
+
+    async def _step_if_due(self) -> None:
         if stalenesses := self._stalenesses:
             self._stalenesses = []
             has_rule = getattr(self, "builder_rule", None) is not None

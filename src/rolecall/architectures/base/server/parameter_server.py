@@ -92,6 +92,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
     clocks: Clocks
     jobs_done = 0
     _workers_in_round = 1
+    _most_busy: float = math.inf
+    """A limit that `candidates` sets while workers are started; it holds even if an override sorts the result."""
     _tasks: TaskGroup
     receives: ClassVar[Pushed | None] = None
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
@@ -217,9 +219,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
             self._exclude_departed()
             if is_deserted := not self.clocks:
                 await self._readmit_workers()  # hooks may rely on there being a worker
-            if has_own_hook(type(self), "after_job") and self._is_pull_next():  # it may read or change the model
-                await self._apply_pending()
-            await self.after_job()
+            await self._call_after_job()
             if is_deserted or self.is_round_over():
                 break
         if has_own_hook(type(self), "finish_round"):
@@ -236,12 +236,11 @@ class ParameterServer(RoundCoordinator, ServerLink):
         await self.after_round(round, self.params)
         return self.params
 
-    def _is_pull_next(self) -> bool:
-        """Return whether the model is certain to be pulled or tested before the next push is handled."""
-        return False
+    async def _call_after_job(self) -> None:
+        await self.after_job()
 
-    async def _apply_pending(self) -> None:
-        """Apply the pushes that the server holds back until then."""
+    async def _prepare_assignment(self) -> None:
+        """Make `params` the model that a starting worker pulls, if the server holds pushes back."""
 
     async def _collect_model(self) -> None:
         """Make `params` the current model, if other roles make the steps."""
@@ -261,9 +260,15 @@ class ParameterServer(RoundCoordinator, ServerLink):
 
     async def _start_workers(self) -> None:
         started: dict[rc.RoleId, Job] = {}
+        # An override of `may_start` has to see the same model for all workers.
+        may_step = has_own_hook(type(self), "assign") and not has_own_hook(type(self), "may_start")
+        self._most_busy = math.inf
         for worker in self.candidates():
+            if len(self.clocks.busy) >= self._most_busy:
+                break
             if worker in self.clocks.idle and self.may_start(worker, self.clocks):
-                await self._apply_pending()
+                if may_step and not started:
+                    await self._prepare_assignment()
                 self.clocks.start(worker)
                 started[worker] = self.assign(worker)
         if started:

@@ -185,7 +185,8 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await super()._prepare()
         self._released: list[rc.RoleId] = []
         if has_own_hook(type(self), "set_model"):
-            warn_once(self, None, "the steps of shards bypass its override of `set_model`. Use `after_job` instead.")
+            text = "the steps of shards bypass its override of `set_model`. Use `assign` and `finish_round` instead."
+            warn_once(self, None, text)
         if self.stepping.memory:
             self.logger.warning("shards now make the steps, so the optimizer state is reset")
             self.stepping.memory = None
@@ -290,11 +291,12 @@ class ShardCoordinator(rc.Extension, GradientServer):
     async def _send_jobs(self, jobs: dict[rc.RoleId, Job]) -> None:
         whole = self._needs_whole_gradients()
         await super()._send_jobs({who: structs.replace(job, bypasses_shards=whole) for who, job in jobs.items()})
-
-    async def _apply_pending(self) -> None:
-        await super()._apply_pending()
         if has_own_hook(type(self), "on_update", "after_job"):  # they may read or change the model
             await self._collect_model()
+
+    async def _prepare_assignment(self) -> None:
+        await super()._prepare_assignment()
+        await self._collect_model()
 
     async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> None:
         await self._share_changes()

@@ -127,11 +127,11 @@ class PushWorker(Worker, LocalTester, ServerLink):
 
     async def compute_push(self, params: Tensors, job: Job) -> Push:
         """Return the result of a job that starts from `params`."""
+        lengths = {job.epochs, job.local_steps}
+        if 0 in lengths or (self.pushes == "gradient" and lengths - {None, 1}):
+            reason = "0 counts as None. Use `may_start`" if 0 in lengths else "it pushes the gradient of one batch"
+            warn_once(self, None, "`epochs` and `local_steps` of its job have no effect: %s.", reason)
         if self.pushes == "gradient":
-            if (job.epochs or 1) > 1 or (job.local_steps or 1) > 1:
-                warn_once(
-                    self, None, "`epochs` and `local_steps` of its job have no effect, since it pushes gradients."
-                )
             began_s = anyio.current_time()
             gradient = await self.compute_gradient(params, job, job.clock)
             await self.report(job.round, gradient.samples, gradient.loss, began_s)

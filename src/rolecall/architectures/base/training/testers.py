@@ -6,7 +6,7 @@ import copy
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, ClassVar, Final, cast
 
 import anyio
 import msgspec
@@ -140,7 +140,8 @@ class ClientTester(PeriodicTests):
     """A quorum and deadline for tests that override those of the coordinator; see `limit_tests`."""
     _late_testers: frozenset[rc.RoleId] = frozenset()
     """The clients whose last test has missed the deadline."""
-    _had_mean: frozenset[str] = frozenset()
+    _had_mean: Sequence[str] = ()
+    _kept_in_snapshots: ClassVar[tuple[str, ...]] = ("_had_mean",)
 
     async def select_testers(self) -> rc.Group[LocalTester]:
         """Return the clients that are asked to test."""
@@ -191,8 +192,9 @@ class ClientTester(PeriodicTests):
         finite: set[str] = set()
         for name, value in (pair for score in scores if score.labels != 0 for pair in numbers(score).items()):
             totals[name] = totals.get(name, 0) + value
-            finite.update([name] * math.isfinite(value))
-        self._had_mean |= finite
+            if math.isfinite(value):
+                finite.add(name)
+        self._had_mean = sorted({*self._had_mean, *finite})
         lost = [name for name in totals if name not in finite and (name in self._had_mean or math.isinf(totals[name]))]
         if "loss" in lost:
             warn_once(self, None, "no client has a finite loss in the test of round %d. Lower lr=.", round)
@@ -299,7 +301,7 @@ class HeldOutTester(RoundHooks):
                 undefined = odd_metrics(score)  # one NaN would make the mean over the nodes NaN
                 undefined |= {"loss": score.loss} if score.labels == 0 else {}
                 values = {f"client_{name}": value for name, value in numbers(score).items() if name not in undefined}
-                counts = zip(HELD_OUT, (score.samples, score.labels), strict=True)
+                counts = zip(HELD_OUT, (score.samples, score.labels, score.accuracy_labels), strict=True)
                 self.log(**values, **{name: count for name, count in counts if count}, round=round)
             else:
                 warn_once(self, None, "its held-out data is not used for testing: the model has no method `evaluate`")
