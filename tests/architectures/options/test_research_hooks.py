@@ -37,7 +37,7 @@ from rolecall.architectures.base import (
     PushWorker,
     parameter_server_app,
 )
-from rolecall.learn import MLP, LogisticRegression, Objective
+from rolecall.learn import MLP, LogisticRegression, Objective, SignFlip
 
 UNEQUAL = {"clients": 3, "devices": [1, 0.7, 0.4], "rounds": 4, "seed": 1}
 SERVERS = [
@@ -72,14 +72,17 @@ def test_assign_sees_the_model_that_the_worker_pulls_and_does_not_change_the_ste
             seen.extend([self.params] * worker.startswith("client1"))
             return super().assign(worker)
 
+        async def on_update(self, worker, update, staleness):  # as in DC-ASGD; it makes a server collect its shards
+            await super().on_update(worker, update, staleness)
+
     options = {"objective": watch_pulls(pulled), "shards": shards, **UNEQUAL}
     final = run(builder.app(MLP, "digits", coordinator=Remembering, **options)).final
     assert len(pulled) >= 4 and all(np.array_equal(a.flat, b.flat) for a, b in zip(seen, pulled, strict=False))
     assert final == run(builder.app(MLP, "digits", **options)).final
 
 
-def prune(server):
-    server.set_model(server.params.like(np.where(np.arange(server.params.size) % 2, server.params.flat, 0)))
+def prune(params):
+    return params.like(np.where(np.arange(params.size) % 2, params.flat, 0))
 
 
 @pytest.mark.parametrize("shards", [1, 2])
@@ -88,24 +91,46 @@ def test_pruning_before_the_step_gets_a_warning_whose_advice_works(builder, serv
     class Early(server):
         async def after_job(self):
             await super().after_job()
-            prune(self)
+            self.set_model(prune(self.params))
 
-    class Advised(server):
-        def assign(self, worker):
-            prune(self)
-            return super().assign(worker)
+    class EachStep(server):
+        def set_model(self, params):
+            super().set_model(prune(params))
 
+    class EachRound(server):
         async def finish_round(self):
             await super().finish_round()
-            prune(self)
+            self.set_model(prune(self.params))
 
-    pulled = []
-    app = builder.app(MLP, "digits", coordinator=Advised, objective=watch_pulls(pulled), shards=shards, **UNEQUAL)
+    pulled, advised = [], EachStep if shards == 1 else EachRound
+    app = builder.app(MLP, "digits", coordinator=advised, objective=watch_pulls(pulled), shards=shards, **UNEQUAL)
     final = run(app).final
-    assert not final.flat[::2].any() and not pulled[-1].flat[::2].any() and final.flat[1::2].all()
-    assert not caplog.text
+    assert not final.flat[::2].any() and final.flat[1::2].all() and not caplog.text
+    assert shards > 1 or not pulled[-1].flat[::2].any()
     run(builder.app(MLP, "digits", coordinator=Early, shards=shards, **UNEQUAL))
     assert "`after_job` changes the model before the step" in caplog.text
+
+
+def test_an_override_of_assign_alone_adds_no_traffic_of_shards():
+    class Assigning(asp.AsynchronousServer):
+        def assign(self, worker):
+            return Job()
+
+    plain, own = (run(asp.app(MLP, "digits", coordinator=each, shards=2, **UNEQUAL)) for each in (None, Assigning))
+    assert plain.final == own.final and plain.sent_bytes[-1] == pytest.approx(own.sent_bytes[-1], rel=0.01)
+
+
+def test_a_worker_that_candidates_adds_starts_beyond_the_limit():
+    started = []
+
+    class Trusting(fedasync.FedAsyncServer):
+        def candidates(self):
+            yield from super().candidates()
+            yield rc.RoleId("client8/trainer")
+            started.append("client8/trainer" in self.clocks.busy)
+
+    run(fedasync.app(MLP, "digits", clients=8, rounds=2, concurrency=2, coordinator=Trusting))
+    assert len(started) > 8 and all(started)
 
 
 def test_may_start_sees_one_version_for_all_workers_that_start_together():
@@ -210,6 +235,12 @@ class Mixing(ParameterServer):
 def test_workers_that_push_something_else_than_the_server_receives_get_a_warning(server, pushes, caplog):
     parameter_server_app("own", server, MLP, "digits", UNEQUAL, pushes=pushes)
     assert f"Give pushes={server.receives!r}" in caplog.text
+
+
+def test_a_transform_may_convert_the_pushes_without_a_warning(caplog):
+    common = {**UNEQUAL, "transforms": [SignFlip([1, 2, 3])]}
+    parameter_server_app("own", GradientServer, MLP, "digits", common, pushes="change")
+    assert not caplog.text
 
 
 def test_a_server_or_worker_that_converts_the_pushes_itself_gets_no_warning(caplog):

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torchmetrics import MeanSquaredError
-from torchmetrics.classification import BinaryF1Score, MulticlassAccuracy, MulticlassExactMatch
+from torchmetrics.classification import BinaryF1Score, MulticlassAccuracy, MulticlassExactMatch, MulticlassF1Score
 from torchmetrics.image import PeakSignalNoiseRatio
 
 import rolecall as rc
@@ -94,6 +94,20 @@ def test_metrics_of_regression_and_images_get_the_soft_targets_of_bce(caplog):
     assert "rounded" not in caplog.text
 
 
+def test_a_regression_metric_that_gets_logits_is_named(caplog):
+    model = TorchModel(nn.Linear(6, 6), loss="bce", metrics={"brier": MeanSquaredError()})
+    model.evaluate(model.parameters(), ArrayDataset(torch.rand(4, 6), torch.rand(4, 6)))
+    assert "metric 'brier' compares logits" in caplog.text
+
+
+def test_a_batch_whose_labels_are_all_ignored_adds_nothing_to_a_metric():
+    data, model = make_tagged(6, 0.3, 1), TorchModel(make_tagger(), metrics={"f1": MulticlassF1Score(3)})
+    padded = ArrayDataset(np.tile(data.x, (100, 1)), np.concatenate([data.y, np.full((99 * 40, 20), -100)]))
+    assert model.evaluate(model.parameters(), padded).metrics == model.evaluate(model.parameters(), data).metrics
+    pairs = [(data, data), (data, make_tagged(0, 0, 2))]
+    assert run(fedavg.app(model, pairs, rounds=1)).last("test_failures") == 0
+
+
 class LastError:
     def update(self, outputs, targets):
         self.error = (outputs - targets).abs().mean()
@@ -137,12 +151,12 @@ def test_a_model_that_diverges_on_all_clients_does_not_keep_its_earlier_scores(o
 
 def test_a_loss_that_is_nan_from_the_first_round_after_a_resume_is_logged(tmp_path):
     def evaluate(net, loader, context):
-        return {"loss": math.nan if resume else 1.0, "accuracy": 0.5}
+        return {"loss": math.nan if resume else 1.0, "accuracy": math.nan if resume else 0.5}
 
     for rounds, resume in (2, None), (3, "last"):
         app = fedavg.app(TorchModel(make_tagger(), evaluate=evaluate), make_tagged(6, 0, 1), clients=2, rounds=rounds)
         history = rc.run_sync(app, engine="sim", seed=0, checkpoints=tmp_path, resume=resume)
-    assert math.isnan(history.last("client_loss", role="server/coordinator"))
+    assert all(math.isnan(history.last(name, role="server/coordinator")) for name in ("client_loss", "client_accuracy"))
 
 
 def accuracy_only(net, loader, context):

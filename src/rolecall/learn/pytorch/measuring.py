@@ -75,6 +75,7 @@ class Measurement:
         self._loss, self._batches = loss, list[tuple[Any, torch.Tensor]]()
         scale = scale or ("logits" if type(loss) is Logits else "unknown")
         self._objects = {name: MetricCopy(one, scale=scale) for name, one in accumulators(metrics).items()}
+        self._updated: set[str] = set()
         self._functions = {n: metric for n, metric in metrics.items() if not isinstance(metric, Accumulator)}
 
     def add(self, outputs: Any, targets: torch.Tensor, loss: Criterion | None = None) -> None:
@@ -92,7 +93,12 @@ class Measurement:
             if each.goes_by_sample and isinstance(targets, torch.Tensor) and len(batch[1]) > len(targets):
                 cure = "For a value per sequence or image, use evaluate="
                 warn_once(f"metric {name!r} gets each label as a sample. {cure}.")
-            _called(name, partial(each.update, loss), *batch)
+            if each.takes_numbers and type(loss) is Logits:
+                cure = "For probabilities, end the module with a sigmoid and use nn.BCELoss"
+                warn_once(f"metric {name!r} compares logits with the targets. {cure}.")
+            if each.is_own or getattr(batch[1], "shape", None) != (0,):  # torchmetrics fails if all labels are ignored
+                _called(name, partial(each.update, loss), *batch)
+                self._updated.add(name)
         own = [*self._functions, *(name for name, each in self._objects.items() if each.is_own)]
         if own and isinstance(loss, Logits) and targets.is_floating_point() and not targets.equal(targets.round()):
             cure = "For the exact ones, use a regression metric of torchmetrics, or give loss= as your own function"
@@ -121,7 +127,10 @@ class Measurement:
         for name in (name for name, each in self._objects.items() if each.largest_labels == {0, 255}):
             problem = "the masks hold only 0 and 255, and pixels of 255 are left out"
             warn_once(f"metric {name!r}: {problem}. If these are the foreground, divide the masks by 255.")
-        found = {name: _called(name, partial(compute_value, each.metric)) for name, each in self._objects.items()}
+        found = {
+            name: _called(name, partial(compute_value, each.metric)) if name in self._updated else torch.nan
+            for name, each in self._objects.items()
+        }
         for name, metric in self._functions.items():  # each gets its own copy, to which it may write
             outputs, targets = zip(*self._batches, strict=True)
             if targets[0] is None:

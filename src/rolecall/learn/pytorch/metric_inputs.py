@@ -56,7 +56,7 @@ class MetricCopy:
         self._task, self._is_regression = get_task(self.metric), widen_regression(self.metric)
         kind = find_library_class(metric)
         self._is_known, self._is_perplexity = kind.__module__.startswith("torchmetrics."), kind.__name__ == "Perplexity"
-        self._takes_numbers = self._is_regression or kind.__module__.startswith(_OF_NUMBERS)
+        self.takes_numbers = self._is_regression or kind.__module__.startswith(_OF_NUMBERS)
         self.is_own = not self._is_known and self._task is None
         self.goes_by_sample = self._task == "Multiclass" and (
             kind.__name__.endswith("ExactMatch") or getattr(metric, "multidim_average", None) == "samplewise"
@@ -70,7 +70,7 @@ class MetricCopy:
         if self._task == "Multiclass" and (is_shifted or getattr(compared[0], "ndim", 0) > 2):
             return move_to_cpu(loss.compared_by_label(outputs, targets))
         found, wanted = compared
-        if self._takes_numbers and isinstance(loss, Logits):
+        if self.takes_numbers and isinstance(loss, Logits):
             found, wanted = move_to_cpu(loss.compared_unrounded(outputs, targets))
         if is_shifted and self._is_known:
             found, wanted = move_to_cpu(loss.shift_for_metrics(outputs, targets))

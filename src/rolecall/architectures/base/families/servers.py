@@ -81,7 +81,8 @@ def connect_workers(
 ) -> rc.App:
     """Return the application of the roles `server/coordinator` and `client*/trainer`, and those `beside` the first."""
     app = connect_clients(build, {"coordinator": server, **beside}, worker, workload.clients)
-    _warn_of_other_pushes(app)
+    if not build.given.get("transforms"):  # they may convert the pushes
+        _warn_of_other_pushes(app)
     if (shards := build.get("shards") or 1) > 1:
         if not issubclass(found := role_class(app.roles["server"]["coordinator"]), GradientServer):
             raise ConfigError("shards", f"{found.__name__} is not a GradientServer", hint="Remove shards=")

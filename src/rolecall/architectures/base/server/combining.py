@@ -35,12 +35,14 @@ class SamplingServer(ParameterServer):
 
     def candidates(self) -> Iterable[rc.RoleId]:
         limit = self._limit_busy_workers()
-        if limit is None:
-            return super().candidates()
-        self._most_busy = limit
+        return super().candidates() if limit is None else self._draw_workers(limit)
+
+    def _draw_workers(self, limit: int) -> Iterator[rc.RoleId]:
         workers = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
         order = _draw_order(self.rng(f"select {self.jobs_done}", self.state.round), len(workers))
-        return takewhile(lambda _: len(self.clocks.busy) < limit, (workers[index] for index in order))
+        for index in takewhile(lambda _: len(self.clocks.busy) < limit, order):
+            self._busy_limits[workers[index]] = limit
+            yield workers[index]
 
     def _limit_busy_workers(self) -> int | None:
         return None if self._given_fraction == 1 else count_share(self._given_fraction, len(self.clocks))

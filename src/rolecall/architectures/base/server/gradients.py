@@ -110,8 +110,8 @@ class GradientServer(ParameterServer, takes="rounds lr quorum deadline_s"):
         version = self.version
         await self.after_job()
         if self.version != version and self._stalenesses:
-            text = "`after_job` changes the model before the step along the last gradient. To act after each step, %s."
-            warn_once(self, None, text, "override `set_model` or, with shards, `assign` and `finish_round`")
+            text = "`after_job` changes the model before the step along the last gradient. %s."
+            warn_once(self, None, text, "To act after steps, override `finish_round` or, without shards, `set_model`")
 
     async def _step_if_due(self) -> None:
         if stalenesses := self._stalenesses:

@@ -92,8 +92,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
     clocks: Clocks
     jobs_done = 0
     _workers_in_round = 1
-    _most_busy: float = math.inf
-    """A limit that `candidates` sets while workers are started; it holds even if an override sorts the result."""
+    _busy_limits: dict[rc.RoleId, int]
+    """For workers that `candidates` has drawn, the limit on busy ones; it holds even if an override sorts them."""
     _tasks: TaskGroup
     receives: ClassVar[Pushed | None] = None
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_server",)
@@ -204,6 +204,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
             raise ConfigError("transforms", f"{self.id} does not declare what its workers push", hint=hint)
         self.clocks = Clocks(self.progress.clocks)
         self._members: tuple[rc.RoleId, ...] = ()
+        self._busy_limits = {}
         waiting = [(who, each) for who, each in self.progress.excluded.items() if each.until > self.state.round + 2]
         for worker, exclusion in waiting[:WARNINGS]:  # the user may have repaired it before resuming
             self.logger.warning("%s is excluded until round %d: %s", worker, exclusion.until, exclusion.why)
@@ -262,11 +263,10 @@ class ParameterServer(RoundCoordinator, ServerLink):
         started: dict[rc.RoleId, Job] = {}
         # An override of `may_start` has to see the same model for all workers.
         may_step = has_own_hook(type(self), "assign") and not has_own_hook(type(self), "may_start")
-        self._most_busy = math.inf
+        self._busy_limits = {}
         for worker in self.candidates():
-            if len(self.clocks.busy) >= self._most_busy:
-                break
-            if worker in self.clocks.idle and self.may_start(worker, self.clocks):
+            has_room = len(self.clocks.busy) < self._busy_limits.get(worker, math.inf)
+            if has_room and worker in self.clocks.idle and self.may_start(worker, self.clocks):
                 if may_step and not started:
                     await self._prepare_assignment()
                 self.clocks.start(worker)

@@ -185,7 +185,7 @@ class ShardCoordinator(rc.Extension, GradientServer):
         await super()._prepare()
         self._released: list[rc.RoleId] = []
         if has_own_hook(type(self), "set_model"):
-            text = "the steps of shards bypass its override of `set_model`. Use `assign` and `finish_round` instead."
+            text = "the steps of shards bypass its override of `set_model`. Use `finish_round` instead."
             warn_once(self, None, text)
         if self.stepping.memory:
             self.logger.warning("shards now make the steps, so the optimizer state is reset")
@@ -296,7 +296,8 @@ class ShardCoordinator(rc.Extension, GradientServer):
 
     async def _prepare_assignment(self) -> None:
         await super()._prepare_assignment()
-        await self._collect_model()
+        if has_own_hook(type(self), "on_update", "after_job"):  # most overrides of `assign` alone read no model
+            await self._collect_model()
 
     async def _offer_model(self, jobs: Mapping[rc.RoleId, Job]) -> None:
         await self._share_changes()

@@ -129,7 +129,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
         """Return the result of a job that starts from `params`."""
         lengths = {job.epochs, job.local_steps}
         if 0 in lengths or (self.pushes == "gradient" and lengths - {None, 1}):
-            reason = "0 counts as None. Use `may_start`" if 0 in lengths else "it pushes the gradient of one batch"
+            reason = "to skip a worker, use `may_start` instead of 0" if 0 in lengths else "it pushes one gradient"
             warn_once(self, None, "`epochs` and `local_steps` of its job have no effect: %s.", reason)
         if self.pushes == "gradient":
             began_s = anyio.current_time()

@@ -190,7 +190,8 @@ class ClientTester(PeriodicTests):
         """Return the metrics that no longer have a mean, as after a divergence; the last one would seem current."""
         totals: dict[str, float] = {}
         finite: set[str] = set()
-        for name, value in (pair for score in scores if score.labels != 0 for pair in numbers(score).items()):
+        measured = ({"accuracy": score.accuracy} | numbers(score) for score in scores if score.labels != 0)
+        for name, value in (pair for values in measured for pair in values.items()):
             totals[name] = totals.get(name, 0) + value
             if math.isfinite(value):
                 finite.add(name)
