@@ -72,7 +72,7 @@ class MetricCopy:
         found, wanted = compared
         if self.takes_numbers and isinstance(loss, Logits):
             found, wanted = move_to_cpu(loss.compared_unrounded(outputs, targets))
-        if is_shifted and self._is_known:
+        elif is_shifted and self._is_known:
             found, wanted = move_to_cpu(loss.shift_for_metrics(outputs, targets))
         if not self._is_known:  # it may write to them, and the targets may be a view of the data
             found, wanted = tree_map_only(torch.Tensor, torch.Tensor.clone, (found, wanted))
