@@ -45,6 +45,15 @@ class ObjectiveContext:
         received_parameters: the values that the exchanged parameters had when training began, by name.
     """
 
+    round: int
+    lr: float
+    client: str
+    samples: int
+    device: torch.device
+    step: int
+    targets: Any
+    received_parameters: Mapping[str, torch.Tensor]
+
     def __init__(
         self,
         settings: Any,  # a TrainingContext, whose module imports this one
@@ -58,15 +67,10 @@ class ObjectiveContext:
 
         The copy shares its memory with those values, unless they belong to something in its second argument.
         """
+        own = {"samples": samples, "received_parameters": received_parameters, "step": 0, "targets": None}
+        # At once, since each assignment would call `__setattr__`, and each job makes a context.
+        vars(self).update(own, round=settings.round, lr=settings.lr, client=settings.client, device=settings.device)
         self._settings = settings
-        self.round = settings.round
-        self.lr = settings.lr
-        self.client = settings.client
-        self.samples = samples
-        self.device = settings.device
-        self.received_parameters = received_parameters
-        self.step = 0
-        self.targets: Any = None
         self._ignored_label: int | None = None
         self._before_penalties: list[Callable[[Any], None]] = []
         self._changing = changing
