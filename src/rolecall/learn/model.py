@@ -597,9 +597,14 @@ def follows_lr(model: object) -> bool:
     return getattr(model, "_can_set_lr", True)
 
 
+def scales_with_lr(model: object) -> bool:
+    """Return whether a multiple of `lr` gives that multiple of one step, and leaves later steps as they are."""
+    return follows_lr(model) and not getattr(model, "_keeps_lr_in_state", False)
+
+
 def scale_step(model: object, step: Callable[..., Trained], params: Tensors, lr: float, scale: float) -> Trained:
     """Return the result of `step(lr=)` from `params` at `scale` times the rate, even if the model ignores `lr`."""
-    if scale == 1 or follows_lr(model):
+    if scale == 1 or scales_with_lr(model):
         return step(lr=lr * scale)
     found, before = step(lr=lr), params.only("trained")
     moved = found.update.params.of_spec(params.spec, "the model after a step")

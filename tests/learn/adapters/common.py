@@ -77,3 +77,15 @@ def run_manual(page):
     [code] = re.findall(r"```python\n(.*?)```", (ROOT / "docs/experiments" / page).read_text(), re.S)
     exec(code, names := {"__name__": __name__})
     return names
+
+
+def make_padded():
+    """Return rows of ones in a loader whose batches need no padding, unlike all rows together."""
+    import torch
+
+    def pad(rows):
+        x, y = zip(*rows, strict=True)
+        return torch.nn.utils.rnn.pad_sequence([*x], batch_first=True), torch.stack(y)
+
+    rows = [(torch.ones(length, 1), torch.ones(1)) for length in [2] * 12 + [20] * 3]
+    return torch.utils.data.DataLoader(rows, 4, collate_fn=pad)

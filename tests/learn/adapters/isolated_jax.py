@@ -25,6 +25,7 @@ from tests.learn.adapters.common import (
     check_engines,
     check_resume,
     check_seeds,
+    make_padded,
     run,
     run_manual,
 )
@@ -284,3 +285,9 @@ def test_x64_that_workers_lack_is_named(caplog):
     finally:
         jax.config.update("jax_enable_x64", False)
     assert "jax_enable_x64" in caplog.text
+
+
+def test_a_test_uses_the_batches_of_a_loader_that_pads():
+    pytest.importorskip("torch")
+    model = JaxModel({"w": np.full(1, 3, np.float32)}, lambda p, x, y: ((x.mean(1) * p["w"] - y) ** 2).mean())
+    assert model.evaluate(model.parameters(), make_padded()).loss == pytest.approx(4)

@@ -14,7 +14,19 @@ from keras import layers
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import allreduce, ditto, dpsgd, fedavg, fedprox, fedsgd, hermes, scaffold, selsync, ssp
+from rolecall.architectures import (
+    allreduce,
+    ditto,
+    dpsgd,
+    ebsp,
+    fedavg,
+    fedprox,
+    fedsgd,
+    hermes,
+    scaffold,
+    selsync,
+    ssp,
+)
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import KerasModel
 from tests.learn.adapters.common import (
@@ -26,6 +38,7 @@ from tests.learn.adapters.common import (
     check_engines,
     check_resume,
     check_seeds,
+    make_padded,
     run,
     run_manual,
 )
@@ -655,3 +668,40 @@ def test_freezing_after_the_optimizer_is_built_keeps_its_exclusions_from_decay()
 
     history = run(fedavg, make_decayed, TARGETS, clients=1, rounds=1, batch_size=48)
     assert_close([history.final["2.gamma"]], [np.ones(4)])  # the last kernel is zero, and so is this gradient
+
+
+def test_a_test_uses_the_batches_of_a_loader_that_pads():
+    model = keras.Sequential([keras.Input((None, 1)), layers.GlobalAveragePooling1D(), layers.Dense(1)])
+    model.set_weights([np.full((1, 1), 3.0), np.zeros(1)])
+    model.compile("sgd", "mse")
+    adapter = KerasModel(model)
+    assert adapter.evaluate(adapter.parameters(), make_padded()).loss == pytest.approx(4)
+
+
+class NeedsWeights(keras.Sequential):
+    def compute_loss(self, x, y, y_pred, sample_weight):
+        return keras.ops.mean((y_pred[:, 0] - y) ** 2)
+
+
+class PenalizedInTraining(keras.Sequential):
+    def compute_loss(self, x=None, y=None, y_pred=None, sample_weight=None, training=False):
+        return keras.ops.mean((y_pred[:, 0] - y) ** 2) + training * keras.ops.sum(self.layers[0].kernel ** 2)
+
+
+@pytest.mark.parametrize("kind", [NeedsWeights, PenalizedInTraining])
+def test_gradients_call_an_own_compute_loss_as_fit_does(kind):
+    model = make_regression(kind=kind)
+    found = run(fedsgd, model, TARGETS, batch_size=24, rounds=3).final
+    model.fit(X, TARGETS.y, batch_size=48, epochs=3, verbose=0)
+    assert_close(found.values(), model.get_weights())
+
+
+@pytest.mark.parametrize("options", [{}, {"shards": 2}])
+def test_a_scaled_step_does_not_change_the_momentum(options, caplog):
+    def train(rate):
+        model = keras.Sequential([keras.Input((4,)), layers.Dense(1, kernel_initializer="zeros")])
+        model.compile(keras.optimizers.SGD(rate, momentum=0.9), "mse")
+        return run(ebsp, model, TARGETS, {"engine": "sim"}, clients=4, rounds=4, **options).final.values()
+
+    assert_close(train(0.02), train(keras.optimizers.schedules.ExponentialDecay(0.02, 1, 1.0)))
+    assert "lr= replaces" not in caplog.text

@@ -213,3 +213,24 @@ def test_weights_that_were_assigned_to_an_estimator_are_loaded(labels):
     estimator = linear.LogisticRegression()
     vars(estimator).update(coef_=np.full((3, 4), 2.0), intercept_=np.full(3, 2.0), n_features_in_=4, **labels)
     assert all((each == 2).all() for each in SklearnModel(estimator, inputs=4, classes=3).parameters().values())
+
+
+@pytest.mark.parametrize(
+    "metric", [metrics.confusion_matrix, metrics.multilabel_confusion_matrix, partial(metrics.confusion_matrix)]
+)
+def test_the_cells_of_a_matrix_are_the_same_for_clients_that_lack_classes(metric):
+    parts = [ArrayDataset(3 * np.eye(3)[y], y) for y in (np.repeat(own, 10) for own in ([0, 1, 2], [1, 2], [0, 2]))]
+    model = SklearnModel(linear.SGDClassifier("log_loss"), inputs=3, classes=3, metrics={"cells": metric})
+    history = rc.run_sync(fedavg.app(model, [(part, part) for part in parts], rounds=3), seed=1)
+    predict = model.export(history.final).predict
+    wanted = np.average([metric(each.y, predict(each.x), labels=range(3)).ravel() for each in parts], 0, [3, 2, 2])
+    assert [history.last(f"client_cells_{at}") for at in range(len(wanted))] == pytest.approx(wanted)
+
+
+def test_a_matrix_that_cannot_be_aligned_is_nan(caplog):
+    own = {"cells": lambda y, found: metrics.confusion_matrix(y, found)}
+    model = SklearnModel(linear.SGDClassifier("log_loss"), inputs=3, classes=3, metrics=own)
+    y = np.repeat([0, 1, 2], 10)
+    params = model.fit(model.parameters(), ArrayDataset(3 * np.eye(3)[y], y), epochs=3).params
+    found = model.evaluate(params, ArrayDataset(3 * np.eye(3)[y[10:]], y[10:])).metrics
+    assert list(found) == ["cells"] and math.isnan(found["cells"]) and "lacks a class" in caplog.text

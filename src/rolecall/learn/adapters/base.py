@@ -19,7 +19,7 @@ from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import ArrayDataset, BatchOrder, Dataset, as_float, count_epoch
-from rolecall.learn.data.items import ItemDataset, dataset_of, read_in_order
+from rolecall.learn.data.items import ItemDataset, dataset_of, loader_batch_size, read_in_order
 from rolecall.learn.model import NO_TENSORS, Gradient, Score, Trained, Update
 
 FIXED_LR: Final = 1.0
@@ -229,8 +229,9 @@ def _read_arrays(data: Dataset, read: Callable[[Array], tuple[Any, Any]], at: Ar
 
 
 def read_test_batches(data: Dataset, size: int) -> Iterator[tuple[Array, Array]]:
-    """Yield all samples and labels, at most `size` at a time."""
+    """Yield all samples and labels, `size` at a time; a collate function, which may pad, gets its loader's batches."""
     read = open_arrays(data)
+    size = (getattr(data, "collate", None) and loader_batch_size(data)) or size
     return read_in_order(data, lambda at: read(at, int(at[0])), size)
 
 

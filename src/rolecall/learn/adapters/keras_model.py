@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError, summary_of
 from rolecall.core.imports import require_package
 from rolecall.core.notices import warn_once
@@ -51,6 +52,8 @@ class KerasModel(GradientAdapter):
     The parameters are in the order of `model.weights`. With `copy=False`, it trains in `model` itself, which then
     need not be serializable.
     """
+
+    _keeps_lr_in_state = True  # in its momentum
 
     def __init__(self, model: Any, *, copy: bool = True) -> None:
         keras = _import_keras()
@@ -150,7 +153,7 @@ class KerasModel(GradientAdapter):
         batches = [*read_test_batches(data, len(data))]
         size = self._states[0].shape[0] if self._states else loader_batch_size(data) or TEST_BATCH_SIZE
         given: dict[str, Any] = {"x": batches[0][0], "y": batches[0][1], "batch_size": size}
-        if len(batches) > 1:  # the samples differ in size
+        if len(batches) > 1:  # their shapes may differ
             given = {"x": (batch for batch in batches), "steps": len(batches)}
         with self._holding(params) as model, self._seeded(0):
             self._reset_states()
@@ -251,7 +254,7 @@ class KerasModel(GradientAdapter):
                 from rolecall.learn.pytorch.internals import count_writes  # it imports torch
 
                 before = [(each.data_ptr(), count_writes(each)) for each in trained]
-                loss = model.compute_loss(x, y, model(x, training=True))
+                loss = _compute_training_loss(model, x, y)
                 if before != [(each.data_ptr(), count_writes(each)) for each in trained]:
                     problem = "a layer such as SpectralNormalization assigns to trained weights, which is lost here"
                     warn_once(f"KerasModel: {problem}. Use an architecture that only averages models, such as fedavg.")
@@ -405,11 +408,17 @@ def _list_seed_states(model: Any) -> list[Any]:
     return [*(each for each in model.variables if each.name == "seed_generator_state"), *of_loss]
 
 
+def _compute_training_loss(model: Any, x: Any, y: Any) -> Any:
+    """Call `compute_loss` as Keras's `train_step` does."""
+    mode = {"training": True} if "training" in signature_of(model.compute_loss).parameters else {}
+    return model.compute_loss(x=x, y=y, y_pred=model(x, training=True), sample_weight=None, **mode)
+
+
 def _compute_stateless_loss(model: Any, trained: list[Any], others: list[Any], x: Array, y: Array) -> tuple[Any, Any]:
     kept = model.non_trainable_variables
     values = zip([*model.trainable_weights, *kept], [*trained, *others], strict=True)
     with _import_keras().StatelessScope(list(values), collect_losses=True) as scope:
-        loss = model.compute_loss(x, y, model(x, training=True))
+        loss = _compute_training_loss(model, x, y)
     return loss, [scope.get_current_value(each) for each in kept]
 
 

@@ -6,6 +6,7 @@ import copy
 import inspect
 import warnings
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, Self
 
 import numpy as np
@@ -177,7 +178,7 @@ class SklearnModel(ModelAdapter):
             found["accuracy"] = np.mean(estimator.predict(x) == y)
         for name, metric in self._metrics.items():
             try:
-                found[name] = self._measure(_make_scorer(metric, estimator), estimator, x, y)
+                found[name] = self._measure(metric, estimator, x, y)
             except ValueError as error:
                 if self._classes is None or np.isin(self._classes, y).all():
                     raise CallerError(f"metric {name!r}: {summary_of(error)}. Check its arguments.") from error
@@ -185,17 +186,23 @@ class SklearnModel(ModelAdapter):
                 found[name] = np.nan
         return make_score(found, len(y))
 
-    def _measure(self, scorer: Any, estimator: Any, x: Array, y: Array) -> Any:
+    def _measure(self, metric: Any, estimator: Any, x: Array, y: Array) -> Any:
         """Return a metric; if it has a value for each class, NaN for those that the data leave undefined."""
+        scorer = _make_scorer(metric, estimator)
         found = scorer(estimator, x, y)
-        if self._classes is None or np.ndim(found) != 1 or np.isin(self._classes, y).all():
+        if self._classes is None or not np.ndim(found) or np.isin(self._classes, y).all():
             return found
         reported, values = np.union1d(y, estimator.predict(x)), np.full(len(self._classes), np.nan)
         if len(found) != len(reported) or "labels=" in repr(scorer).replace("labels=None", ""):
             return found
+        if np.ndim(found) > 1 and "labels" in inspect.signature(metric).parameters:  # such as a confusion matrix
+            return _make_scorer(partial(metric, labels=self._classes), estimator)(estimator, x, y)
         with taking_turns(), warnings.catch_warnings(action="ignore"):
-            if np.size(scorer(estimator, x[[0] * len(values)], self._classes)) != len(values):  # not one for each class
-                return found
+            whole = np.shape(scorer(estimator, x[[0] * len(values)], self._classes))
+        if np.ndim(found) > 1 and whole != np.shape(found):  # its cells would be averaged with others
+            raise ValueError("its shape depends on the classes in the data")
+        if whole != values.shape:  # not one value for each class
+            return found
         values[reported] = found
         return np.where(np.isin(self._classes, y), values, np.nan) if "recall_score" in repr(scorer) else values
 

@@ -30,7 +30,7 @@ from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, R
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.vectors import join_tensors
-from rolecall.learn.model import NO_TENSORS, follows_lr, scale_step
+from rolecall.learn.model import NO_TENSORS, scale_step, scales_with_lr
 
 
 class ShardState(msgspec.Struct):
@@ -319,7 +319,8 @@ class ShardCoordinator(rc.Extension, GradientServer):
         self.progress.version += 1
 
     async def _list_step_arguments(self, lr: float, staleness: int, scale: float) -> Any:
-        is_plain = scale == 1 or await self.compute(follows_lr, self.model, cost=0)  # an override may not take `scale`
+        # An override may not take `scale`.
+        is_plain = scale == 1 or await self.compute(scales_with_lr, self.model, cost=0)
         return (lr * scale, staleness) if is_plain else (lr, staleness, scale)
 
     async def _apply_gradient(self, values: Tensors, buffers: Tensors, lr: float, staleness: int, scale: float) -> None:
