@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 import torch.nn.functional as F
-from pytorch_lightning import LightningModule
+from pytorch_lightning import LightningModule, callbacks
 from pytorch_lightning.callbacks import BackboneFinetuning, GradientAccumulationScheduler
 from torch import nn
 
@@ -209,3 +209,12 @@ class Accumulating(Weighted):
 class Clipping(Weighted):
     def configure_gradient_clipping(self, optimizer, gradient_clip_val=None, gradient_clip_algorithm=None):
         self.clip_gradients(optimizer, 0.1, "norm")
+
+
+class WithCallback(Weighted):
+    def __init__(self, kind, *arguments):
+        super().__init__()
+        self.kind, self.arguments = kind, arguments
+
+    def configure_callbacks(self):
+        return [getattr(callbacks, self.kind)(*self.arguments)]

@@ -418,3 +418,18 @@ def test_a_rate_that_cannot_continue_as_in_one_training_gets_a_warning(lit, how,
     rc.run_sync(fedavg.app(Scheduled(), [LOADER], rounds=3, epochs=2, lr=0.1, keep_optimizer=True), engine="sim")
     warned = [each.getMessage() for each in caplog.records if "Scheduled" in each.getMessage()]
     assert [text in each for each in warned] == [True] * bool(text)
+
+
+@pytest.mark.parametrize(
+    ("callback", "builder", "text"),
+    [
+        (("StochasticWeightAveraging", 0.05), fedavg, "discards all training"),
+        (("WeightAveraging",), fedsgd, "WeightAveraging has no effect"),
+        (("GradientAccumulationScheduler", {2: 3}), fedavg, "never reaches epoch 2"),
+    ],
+)
+def test_warning_for_a_callback_that_needs_longer_rounds(callback, builder, text, lit, caplog):
+    rc.run_sync(fedavg.app(lit.WithCallback(*callback), [LOADER], rounds=1, epochs=3, test=LOADER))
+    assert "Callbacks start again" not in caplog.text
+    rc.run_sync(builder.app(lit.WithCallback(*callback), [LOADER], rounds=1, test=LOADER))
+    assert text in caplog.text

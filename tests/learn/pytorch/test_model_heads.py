@@ -151,8 +151,19 @@ def segformer():
     return transformers.SegformerForSemanticSegmentation(transformers.SegformerConfig(initializer_range=1.0, **sizes))
 
 
-def test_a_label_that_a_segmentation_model_ignores_does_not_count():
-    net, x, y = segformer().eval(), torch.randn(4, 3, 16, 16), torch.zeros(4, 16, 16, dtype=torch.long)
+def upernet():
+    import transformers
+
+    backbone = transformers.ConvNextConfig(num_stages=2, hidden_sizes=[4, 4], depths=[1, 1], out_indices=[1, 2])
+    sizes = {"hidden_size": 4, "use_auxiliary_head": False, "pool_scales": [1]}
+    net = transformers.UperNetForSemanticSegmentation(transformers.UperNetConfig(backbone_config=backbone, **sizes))
+    net.decode_head.classifier.bias.data = torch.tensor([3.0, 0])
+    return net
+
+
+@pytest.mark.parametrize("make", [segformer, upernet])
+def test_a_label_that_a_segmentation_model_ignores_does_not_count(make):
+    net, x, y = make().eval(), torch.randn(4, 3, 16, 16), torch.zeros(4, 16, 16, dtype=torch.long)
     y[2:], y[2:, 2:] = 1, 255
     rows = [{"pixel_values": image, "labels": mask} for image, mask in zip(x, y, strict=True)]
     expected = net(pixel_values=x, labels=y)["loss"].item()

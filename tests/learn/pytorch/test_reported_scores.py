@@ -9,9 +9,10 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torchmetrics import MeanSquaredError
+from torchmetrics import MeanMetric, MeanSquaredError
 from torchmetrics.classification import BinaryF1Score, MulticlassAccuracy, MulticlassExactMatch, MulticlassF1Score
 from torchmetrics.image import PeakSignalNoiseRatio
+from torchmetrics.segmentation import DiceScore
 
 import rolecall as rc
 from rolecall import learn
@@ -176,3 +177,45 @@ def test_clients_that_measure_no_loss_report_none_and_personal_models_choose_the
         history.best_round == max(own, key=own.get) and history.last("client_loss", role="server/coordinator") is None
     )
     assert builder is not ditto or history.curve("personal_accuracy") == history.curve("client_accuracy")
+
+
+class Supervised(nn.Module):
+    """Finds the positive pixels; in training, it has a second head."""
+
+    def __init__(self, join):
+        super().__init__()
+        self.scales, self.join = nn.Parameter(torch.tensor([5.0, 9.0])), join
+
+    def forward(self, x):
+        heads = [x * scale for scale in self.scales]
+        return heads[0] if not self.training else torch.stack(heads, 1) if self.join == "stack" else heads
+
+
+def supervised_loss(outputs, masks):
+    heads = outputs if isinstance(outputs, list) else outputs.unbind(1) if outputs.ndim == 5 else [outputs]
+    return sum(F.binary_cross_entropy_with_logits(head, masks) for head in heads)
+
+
+class Batches(MeanMetric):
+    def update(self, outputs, targets):
+        super().update(len(targets))
+
+
+@pytest.mark.parametrize("join", ["stack", "list"])
+@pytest.mark.parametrize("builder", [fedavg, ditto])
+def test_the_heads_of_deep_supervision_are_not_measured_as_classes(builder, join, caplog):
+    x = np.random.default_rng(0).normal(size=(6, 1, 4, 4)).astype(np.float32)
+    data, metrics = ArrayDataset(x, (x > 0).astype(np.float32)), {"dice": DiceScore(1), "size": Batches()}
+    history = run(
+        builder.app(TorchModel(Supervised(join), loss=supervised_loss, metrics=metrics), [(data, data)], rounds=1)
+    )
+    assert (history.last("client_dice"), history.last("train_dice"), history.last("train_size")) == (1, None, 6)
+    assert "metric 'dice' measures only tests" in caplog.text
+
+
+@pytest.mark.parametrize(("local", "warns"), [("0.*", True), ("1.*", False), (["0.*", "2.*"], False)])
+def test_warning_for_personal_layers_that_are_all_frozen(local, warns, caplog):
+    net = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), nn.Linear(2, 2), nn.Linear(2, 2))
+    net[:2].requires_grad_(False)
+    TorchModel(net, local=local)
+    assert ("names only frozen entries" in caplog.text) == warns

@@ -24,7 +24,13 @@ from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tr
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
 from rolecall.learn.pytorch.losses import Criterion, Numbers
 from rolecall.learn.pytorch.measuring import Measurement, Metrics
-from rolecall.learn.pytorch.metric_inputs import Scale, probe_scale, takes_scores
+from rolecall.learn.pytorch.metric_inputs import (
+    Scale,
+    has_other_training_outputs,
+    is_of_library,
+    probe_scale,
+    takes_scores,
+)
 from rolecall.learn.pytorch.module_pool import ModulePool, checksums_of_constants, constants_of, draws
 from rolecall.learn.pytorch.reading import NO_REPAIRS, InputRepairs, Inputs, run_with_repairs, set_mode
 from rolecall.learn.pytorch.shared_state import find_shared_state
@@ -77,6 +83,7 @@ class Batching:
                 self._draws[training] = policy
         self._repairs: dict[str, InputRepairs] = {}
         self._needs_pairs = has_batch_norm(module) if True in own else None
+        self._changes_outputs: bool | None = None
         self._allows_channels_last: bool | None = None
         self._writes_constants: bool | None = None
         self._scale: Scale | None = None
@@ -90,8 +97,9 @@ class Batching:
         """
         size = resolve_batch_size(data, given)
         if size == 1 == loader_batch_size(data) and has_batch_norm(self._module):
-            problem = "the DataLoader's batch size is 1, and batch normalisation needs more"
-            warn_once(f"{type(self._module).__name__} trains on batches of 32: {problem}. Give it a batch_size.")
+            problem = "the DataLoader's batch size is 1, and batch normalisation may need more"
+            cure = "Give it a larger batch_size. To train on single images, give its dataset and batch_size=1"
+            warn_once(f"{type(self._module).__name__} trains on batches of 32: {problem}. {cure}.")
             return 32
         return size
 
@@ -240,6 +248,20 @@ class Batching:
             except Exception:  # such as outputs that are no tensor
                 self._scale = "unknown"
         return partial(Measurement, metrics, loss, scale=self._scale if is_open else None)
+
+    def select_training_metrics(self, metrics: Metrics, loss: Criterion, data: Dataset) -> Metrics:
+        """Return the metrics that can take the outputs of training, which have more parts with deep supervision."""
+        known = [name for name, metric in metrics.items() if is_of_library(metric)] if loss.is_function else []
+        if known and self._changes_outputs is None and len(data):
+            try:
+                self._changes_outputs = self._try(data, has_other_training_outputs)
+            except Exception:  # training reports the error, with its own batch
+                self._changes_outputs = False
+        if not known or not self._changes_outputs:
+            return metrics
+        problem = "the module returns other outputs in training than in tests"
+        warn_once(f"metric {known[0]!r} measures only tests, since {problem}.")
+        return {name: metric for name, metric in metrics.items() if name not in known}
 
     def count_flops(self, data: Dataset) -> float | None:
         """Return the operations of training on one sample, counted once for each shape; None if none can be counted."""

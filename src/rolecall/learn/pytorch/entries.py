@@ -108,6 +108,9 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     personal = _chosen("local", local, names) - masks
     named = _chosen("local", local, {name: [name] for name in whole})
     _warn_of_personal_ties(module, [name for first in sorted(personal) for name in names[first] if name not in named])
+    if personal and not may_unfreeze and all(whole[name] == "frozen" for name in personal):
+        problem = f"local={local!r} names only frozen entries, so the clients' models do not differ"
+        warn_once(f"{type(module).__name__}: {problem}, unless an objective unfreezes them. Set requires_grad=True.")
     if exchange is None:
         shared = {first for first in names if whole[first] != "frozen"} - personal - masks
     else:

@@ -36,7 +36,8 @@ def shifts_labels(module: nn.Module) -> bool:
 def find_ignored_label(module: nn.Module) -> int:
     """Return the label that a module's own loss ignores, which a model for segmentation declares."""
     segmenting = (model for model in _models(module) if _has_head(model, "ForSemanticSegmentation"))
-    return next((getattr(model.config, "semantic_loss_ignore_index", -100) for model in segmenting), -100)
+    names = ("semantic_loss_ignore_index", "loss_ignore_index")  # the latter is UperNet's
+    return next((getattr(each.config, key) for each in segmenting for key in names if hasattr(each.config, key)), -100)
 
 
 def is_seq2seq(module: nn.Module) -> bool:

@@ -110,16 +110,31 @@ class Training:
         hooks = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
         measured = _fit(module, loader, context, self._technique, hooks, by_steps=self._by_steps)
         optimization.report_schedule(context.round)
-        if callback := _find_finetuning(module):
-            optimization.report_finetuning(callback, context.epochs)
+        if callback := _find_callback(module, "BaseFinetuning"):
+            optimization.report_finetuning(type(callback).__name__, context.epochs)
         self.state = optimization.state()
         return measured
 
 
-def _find_finetuning(module: Any) -> str | None:
-    """Return the name of a callback that unfreezes layers, in the `Trainer` that has trained the module."""
-    base = _package_of(module).callbacks.BaseFinetuning
-    return next((type(each).__name__ for each in module.trainer.callbacks if isinstance(each, base)), None)
+def _find_callback(module: Any, kind: str) -> Any:
+    """Return a callback of one of Lightning's classes, in the `Trainer` that has trained the module, or None."""
+    base = getattr(_package_of(module).callbacks, kind, ())
+    return next((each for each in module.trainer.callbacks if isinstance(each, base)), None)
+
+
+def _warn_of_short_rounds(module: Any, epochs: int) -> None:
+    """Warn of a callback that needs a longer training than a round, which has a `Trainer` of its own."""
+    trainer = module.trainer
+    if epochs == 1 and _find_callback(module, "StochasticWeightAveraging"):
+        problem = "StochasticWeightAveraging discards all training: it averages the weights at the start of each epoch"
+    elif trainer.global_step == 1 and _find_callback(module, "WeightAveraging"):
+        problem = "WeightAveraging has no effect: it averages the weights of a single step"
+    elif (found := _find_callback(module, "GradientAccumulationScheduler")) and max(found.epochs) >= epochs:
+        problem = f"GradientAccumulationScheduler never reaches epoch {max(found.epochs)}"
+    else:
+        return
+    cure = "Callbacks start again in each round, so remove it, or train for more epochs in a round"
+    warn_once(f"{type(module).__name__}: {problem}. {cure}.")
 
 
 def _fit(
@@ -155,6 +170,7 @@ def _fit(
     if by_steps and trainer.accumulate_grad_batches != technique.accumulate:
         problem = f"a callback of {type(module).__name__} accumulates batches, but here a step gets only its own"
         raise ConfigError("TorchModel", problem, hint="Give TorchModel accumulate= instead")
+    _warn_of_short_rounds(module, context.epochs)
     metrics = trainer.callback_metrics
     copies = {f"{name}_{suffix}" for name in log.names for suffix in ("step", "epoch")} - log.names
     logged = _plain_names({name: value for name, value in metrics.items() if name not in copies})
@@ -238,9 +254,11 @@ def compute_gradients(
     if keeper.is_changed:
         problem = f"a step or hook of {name} changes its optimizer, which has no effect where gradients are exchanged"
         warn_once(f"{problem}. Return a scheduler from configure_optimizers, or give optimizer= and a function as lr=.")
-    if callback := _find_finetuning(module):
-        problem = f"{name}'s {callback} cannot add layers to the optimizer, since this architecture exchanges gradients"
-        warn_once(f"{problem}. Use one whose clients train for epochs, such as fedavg.")
+    if callback := _find_callback(module, "BaseFinetuning"):
+        problem = "cannot add layers to the optimizer, since this architecture exchanges gradients"
+        warn_once(
+            f"{name}'s {type(callback).__name__} {problem}. Use one whose clients train for epochs, such as fedavg."
+        )
     for parameter, gradient in zip(trained, keeper.gradients, strict=True):
         parameter.grad = gradient
     return measured.get("loss")

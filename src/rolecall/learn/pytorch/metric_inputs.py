@@ -55,7 +55,7 @@ class MetricCopy:
         self._scale, self._operands = scale, list_operands(self.metric)
         self._task, self._is_regression = get_task(self.metric), widen_regression(self.metric)
         kind = find_library_class(metric)
-        self._is_known, self._is_perplexity = kind.__module__.startswith("torchmetrics."), kind.__name__ == "Perplexity"
+        self._is_known, self._is_perplexity = is_of_library(metric), kind.__name__ == "Perplexity"
         self.takes_numbers = self._is_regression or kind.__module__.startswith(_OF_NUMBERS)
         self.is_own = not self._is_known and self._task is None
         self.goes_by_sample = self._task == "Multiclass" and (
@@ -146,6 +146,19 @@ class MetricCopy:
 def takes_scores(metric: object) -> bool:
     """Return whether a metric of torchmetrics has to know if the outputs are logits or probabilities."""
     return get_task(metric) is not None or _takes_masks(metric)
+
+
+def is_of_library(metric: object) -> bool:
+    """Return whether a metric has an `update` of torchmetrics."""
+    return find_library_class(metric).__module__.startswith("torchmetrics.")
+
+
+def has_other_training_outputs(module: nn.Module, inputs: Inputs) -> bool:
+    """Return whether a module gives one tensor in tests, but several or one with more dimensions in training."""
+    with PrivateRandom(0).drawing(once=True), torch.no_grad():
+        tested, trained = (scores(run(set_mode(module, training=mode), inputs)) for mode in (False, True))
+    is_tensor = isinstance(trained, torch.Tensor)
+    return isinstance(tested, torch.Tensor) and (not is_tensor or trained.squeeze().ndim > tested.squeeze().ndim)
 
 
 def probe_scale(loss: Criterion, module: nn.Module, inputs: Inputs, targets: Any) -> Scale:

@@ -470,7 +470,8 @@ class TorchModel:
         from rolecall.learn.pytorch.reading import explain_failure
 
         batch_size = self._batching.batch_size(data, batch_size)
-        metrics = {} if isinstance(steps, range) else accumulators(self._metrics)  # a few batches are too few for them
+        metrics: Metrics = {} if isinstance(steps, range) else accumulators(self._metrics)  # which need many batches
+        metrics = self._batching.select_training_metrics(metrics, self._loss, data) if metrics else metrics
         with lend() as (lent, steering), explain_failure(lent.module):
             module, parameters = lent.module, lent.list_parameters()
             optimizer = self._optimizer(parameters.copy(), lr)
