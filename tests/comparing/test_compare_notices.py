@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import struct
@@ -12,7 +13,7 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import fedavg, local_only
+from rolecall.architectures import adpsgd, fedavg, gossip, local_only
 from rolecall.cli.compare import run_specs
 from rolecall.comparing import Comparison
 from rolecall.comparing.comparison import Amount
@@ -92,3 +93,38 @@ def test_results_are_reused_only_for_the_same_data(monkeypatch, tmp_path):
 def test_seeds_that_share_their_noise_get_a_warning(noise_seed, seeds, warns, caplog):
     compare([fedavg.app], seeds=seeds, privacy=CentralDP(1.0, clip=1.0, noise_seed=noise_seed))
     assert caplog.text.count("all seeds get the same noise") == warns
+
+
+def test_warning_for_peers_that_report_rarely(caplog):
+    compare([fedavg, "gossip"], test_every=1)
+    compare([fedavg], test_every=2)
+    assert "are read only every" not in caplog.text
+    compare({"rare": partial(gossip.app, test_every=2)})
+    assert "rare, seed 0: its models are read only every 2 rounds" in caplog.text
+
+
+def test_a_budget_of_bytes_is_refused_without_models_to_send():
+    with pytest.raises(ConfigError, match="it sends no model"):
+        compare([local_only], rounds=None, bytes=2e3)
+
+
+def test_warning_for_a_target_beyond_that_of_stopped_runs(caplog):
+    options = {"rounds": 6, "points": 6, "target": 0.5}
+    stopped, whole = compare([fedavg], stop_at_target=True, **options), compare({"whole": fedavg}, **options)
+    stopped.summary(0.4), whole.summary(0.999), whole + stopped
+    assert "might have reached" not in caplog.text
+    for ask in lambda: stopped.summary(0.999), lambda: Comparison(whole.runs, 0.999) + stopped:
+        caplog.clear()
+        ask()
+        assert "'fedavg' ends where it reaches 0.5, and might have reached 0.999" in caplog.text
+
+
+def test_the_table_shows_times_far_below_a_second():
+    found = compare([fedavg], devices="gpu", network="datacenter")
+    assert (time_s := found.summary()[0]["time_s"]) < 0.05 and f" {time_s:#.2g} " in repr(found)
+
+
+def test_tasks_that_the_budget_cuts_off_are_not_reported_as_errors(caplog):
+    compare([adpsgd], rounds=None, seconds=0.3, clients=4)
+    gc.collect()
+    assert "never retrieved" not in caplog.text

@@ -20,6 +20,7 @@ from rolecall.architectures.base.peers.replicas import Replica
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.ifca import ClusterCoordinator, choose_cluster
+from rolecall.architectures.local_only import LocalOnlyCoordinator
 from rolecall.comparing.points import Point as Point
 from rolecall.comparing.points import PointTester, finite_or_none
 from rolecall.comparing.recording import ComparedRecording
@@ -108,6 +109,9 @@ def measure(
     if on_models is not None:
         held = meter.tested_models.items()
         on_models({str(role): whole_model(one, [model]) or personal(one.params, one.memory) for role, one in held})
+    if meter.test_every > 1:
+        text = "%s: its models are read only every %d rounds, which inflates its costs to a score. %s."
+        logger.warning(text, label or app.name, meter.test_every, "Let its builder get test_every=1")
     if tests.points and not tests.points[-1].samples:
         text = "%s: no model was trained within the budget of %g %s, so the result is that of the initial model."
         logger.warning(text, label or app.name, budget, UNIT_NAMES[unit])
@@ -149,6 +153,7 @@ class _Meter:
         self.models: dict[RoleId, HeldModel] = {}
         self._client_models: dict[RoleId, HeldModel] = {}  # as they were when `models` were read
         self.exclusions: list[Metric] = []
+        self.test_every = 1  # the rounds between two reports of a peer
         self._app = app
         self._tests = tests
         self._unit = unit
@@ -213,7 +218,12 @@ class _Meter:
 
     def _attach(self) -> None:
         nodes = list(self._sim.world.living())
-        self._kinds = _find_holders(self._app, [instance for node in nodes for instance in node.runtime.instances])
+        instances = [instance for node in nodes for instance in node.runtime.instances]
+        if self._unit == "bytes" and any(isinstance(each.role, LocalOnlyCoordinator) for each in instances):
+            problem = "it sends no model, so a budget of bytes would let it train almost without end"
+            raise ConfigError(self._app.name, problem, hint="Give a budget of samples or seconds")
+        self.test_every = max((each.role.test_every for each in instances if isinstance(each.role, Replica)), default=1)
+        self._kinds = _find_holders(self._app, instances)
         if len(self._kinds) == 1:
             self._follow(self._kinds[0])
         self._sim.world.on_sending.append(partial(self._guard, self._poll))

@@ -83,6 +83,7 @@ class Comparison:
             if runs.setdefault((run.name, run.seed), run).points != run.points:
                 problem = f"both have a run {run.name!r} with seed {run.seed}, and the results differ"
                 raise ConfigError("Comparison + Comparison", problem, hint="Give the contenders different names")
+        other._warn_of_better_target(self.target)
         return Comparison(runs.values(), other.target if self.target is None else self.target)
 
     def by_name(self) -> dict[str, list[ComparedRun]]:
@@ -115,6 +116,7 @@ class Comparison:
         If any run has differential privacy, all rows have `epsilon`: its seeds' highest, or None for those without.
         If any lacks a shared `secure` or `privacy`, all have `unprotected`, which names what is missing or is empty.
         """
+        self._warn_of_better_target(target)
         target = self.target if target is None else target
         is_private = any(point.epsilon is not None for run in self.runs for point in run.points)
         is_marked = any(run.unprotected for run in self.runs)
@@ -167,12 +169,20 @@ class Comparison:
                 logging.getLogger(__name__).warning(text, name, min(missing), "Complete the comparison first")
                 return
 
+    def _list_stopped(self) -> list[ComparedRun]:
+        """Return the runs that have reached the target, if all of them end there, as with `stop_at_target`."""
+        reached = [(run, point) for run in self.runs if self.target is not None and (point := run.reach(self.target))]
+        return [run for run, _ in reached] if all(point is run.points[-1] for run, point in reached) else []
+
+    def _warn_of_better_target(self, target: float | None) -> None:
+        if target is not None and (run := next((run for run in self._list_stopped() if not run.reach(target)), None)):
+            text = "Comparison: %r ends where it reaches %g, and might have reached %g later. %s."
+            cure = "If it ran with stop_at_target, repeat it with that target"
+            logging.getLogger(__name__).warning(text, run.name, self.target, target, cure)
+
     def _warn_of_stopped(self) -> None:
         """Warn of a sweep whose runs end at the target: their last values only tell how far they overshot it."""
-        reached = [(run, run.reach(self.target)) for run in self.runs if self.target is not None]
-        if any(point is not None and point is not run.points[-1] for run, point in reached):
-            return
-        stopped = {run.name: run.contender for run, point in reached if point is not None}
+        stopped = {run.name: run.contender for run in self._list_stopped()}
         for contender, count in Counter(stopped.values()).items():
             if count > 1:
                 problem = f"the runs of {contender!r} end where they reach the target, so their last values say little"
@@ -230,6 +240,7 @@ class Comparison:
 
         With a target, these are the costs to reach it; without, those of the whole run.
         """
+        self._warn_of_better_target(target)
         target = self.target if target is None else target
         return plot_summary(self.by_name(), path, metric=self.main_metric, target=target, title=title)
 

@@ -31,6 +31,9 @@ def format_row(row: Mapping[str, Any], metrics: Sequence[str]) -> list[dict[str,
     def score(key: str) -> str:
         return cell(key, ".4f" if not row[key] or 1e-3 <= abs(row[key]) < 1e4 else ".3e")
 
+    def seconds(key: str) -> str:
+        return cell(key, "#.2g" if 0 < (row[key] or 0) < 1 else ",.1f")
+
     def megabytes(key: str) -> str:
         return cell(key, ".4f" if 0 < (row[key] or 0) < 1e5 else ",.2f", 1e6)
 
@@ -42,7 +45,7 @@ def format_row(row: Mapping[str, Any], metrics: Sequence[str]) -> list[dict[str,
     quality |= {key: cell(key, ".3g") for key in ("simulated_epsilon", "epsilon") if key in row}
     costs = {
         "samples": cell("samples", ",.0f"),
-        "virtual s": cell("time_s", ",.1f"),
+        "virtual s": seconds("time_s"),
         "MB sent": megabytes("bytes"),
         "messages": cell("messages", ",.0f"),
         "wall s": cell("wall_s", ",.0f"),
@@ -51,7 +54,7 @@ def format_row(row: Mapping[str, Any], metrics: Sequence[str]) -> list[dict[str,
         return [quality, costs]
     to_target = {
         "reached": f"{row['reached']} of {row['runs'] + row['failed']}",
-        "s to target": cell("time_s_to_target", ",.1f"),
+        "s to target": seconds("time_s_to_target"),
         "MB to target": megabytes("bytes_to_target"),
         "messages to target": cell("messages_to_target", ",.0f"),
     }

@@ -234,7 +234,11 @@ class Handle(TaskHandle[T, Any], Generic[T]):
         assert future is not None
         self._future: asyncio.Future[T] = future
         # The callback keeps the handle until the task has ended, whatever becomes of other references to it.
-        future.add_done_callback(lambda done: self._host.started.pop(invocation, None))
+        future.add_done_callback(self._on_done)
+
+    def _on_done(self, future: asyncio.Future[T]) -> None:
+        self._host.started.pop(self._invocation, None)
+        _failure(self._invocation)  # or asyncio reports it too, if it collects the future before the handle
 
     @property
     def role(self) -> RoleId:
