@@ -13,13 +13,13 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, fedavg, gossip, local_only
+from rolecall.architectures import adpsgd, fedavg, fedbuff, gossip, local_only
 from rolecall.cli.compare import run_specs
 from rolecall.comparing import Comparison
 from rolecall.comparing.comparison import Amount
 from rolecall.comparing.workload import Workload
 from rolecall.errors import ConfigError
-from rolecall.learn import LogisticRegression
+from rolecall.learn import LogisticRegression, TorchModel
 from rolecall.learn.data.loading import forget
 from rolecall.learn.privacy import CentralDP
 
@@ -104,8 +104,32 @@ def test_warning_for_peers_that_report_rarely(caplog):
 
 
 def test_a_budget_of_bytes_is_refused_without_models_to_send():
+    finished = []
     with pytest.raises(ConfigError, match="it sends no model"):
-        compare([local_only], rounds=None, bytes=2e3)
+        compare([fedavg, local_only], rounds=None, bytes=2e3, on_run=finished.append)
+    assert not finished
+
+
+@pytest.mark.parametrize("budget", [{"samples": 10**5}, {"seconds": 1e3}, {"bytes": 1e9}])
+def test_a_run_ends_at_its_last_model_when_its_privacy_budget_is_spent(budget, caplog):
+    privacy = CentralDP(1.0, epsilon=7, noise_seed=1)
+    last = compare([fedavg], rounds=None, privacy=privacy, **budget).runs[0].points[-1]
+    assert "since it stopped early" in caplog.text
+    app = fedavg.app(LogisticRegression, "digits", clients=2, rounds=100, privacy=privacy)
+    history = rc.run_sync(app, engine="sim", seed=0)
+    assert (last.round, last.epsilon, last.loss) == pytest.approx(
+        [history.last(n) for n in ("round", "epsilon", "loss")]
+    )
+
+
+def test_personal_layers_count_while_an_asynchronous_server_fills_its_buffer():
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 16), torch.nn.Linear(16, 10))
+    model = TorchModel(net, local="2.*")
+    options = {"clients": 4, "rounds": 2, "partition": "shards(2)", "devices": "edge", "network": "wifi"}
+    [run] = compare([fedbuff], model=model, points=2, **options).runs
+    plain = rc.run_sync(fedbuff.app(model, "digits", **options), engine="sim", seed=0)
+    assert [point.loss for point in run.points] == pytest.approx([loss for _, loss in plain.curve("client_loss")])
 
 
 def test_warning_for_a_target_beyond_that_of_stopped_runs(caplog):

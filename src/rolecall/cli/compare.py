@@ -289,7 +289,10 @@ def run_specs(
             main_metric=main_metric,
         )
 
-    on_clients, main_metric = check_plan(variants, seeds, shared, lambda variant: specify(variant, seeds[0]).app())
+    by_bytes = amount.unit == "bytes" and amount.stop_at is None
+    on_clients, main_metric = check_plan(
+        variants, seeds, shared, lambda variant: specify(variant, seeds[0]).app(), ends_by_bytes=by_bytes
+    )
     return [specify(variant, seed, on_clients) for seed in seeds for variant in variants]
 
 

@@ -30,6 +30,7 @@ from rolecall.comparing.measuring import (
     has_test_data,
     hold_out_everywhere,
     make_cluster_reader,
+    sends_no_model,
 )
 from rolecall.comparing.meter import BudgetUnit, Measured, Point, measure
 from rolecall.comparing.planning import (
@@ -149,6 +150,7 @@ def compare(
         work,
         lambda each: remove_testers(build_application(each, work, seeds[0])),
         has_test=has_test,
+        ends_by_bytes=unit == "bytes" and not stop_at_target,
         main_metric=main_metric,
     )
     if not on_clients and test is None and getattr(data, "held_out", None) is None:
@@ -220,6 +222,7 @@ def check_plan(
     build: Callable[[Variant], App],
     *,
     has_test: bool = False,
+    ends_by_bytes: bool = False,
     main_metric: str | None = None,
 ) -> tuple[bool, str | None]:
     """Validate a comparison before its first run; return whether it tests on held-out data, and its named metric."""
@@ -236,6 +239,9 @@ def check_plan(
                 problem = "its noise is calibrated to the number of rounds, which this comparison's budget leaves open"
                 hint = "Give rounds= as the budget (with the command, --set rounds=N), or give a noise_multiplier"
                 raise ConfigError("privacy", problem, hint=hint)
+            if ends_by_bytes and sends_no_model(app):
+                problem = "it sends no model, so a budget of bytes would let it train almost without end"
+                raise ConfigError(variant.contender.name, problem, hint="Give a budget of samples or seconds")
             if (text := app.main_metric if main_metric is None else main_metric) is not None:
                 named.add(text)
             shares_noise = shares_noise or (len(seeds) > 1 and has_noise_seed(app))

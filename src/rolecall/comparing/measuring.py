@@ -21,6 +21,7 @@ from rolecall.architectures.base.families.elements import has_personal_layers, v
 from rolecall.architectures.base.training.local import count_samples
 from rolecall.architectures.base.training.model_needs import STEPS
 from rolecall.architectures.ifca import ClusterTrainer
+from rolecall.architectures.local_only import LocalOnlyCoordinator
 from rolecall.comparing.meter import Measured as Measured
 from rolecall.comparing.meter import Point as Point
 from rolecall.comparing.meter import measure as measure
@@ -108,6 +109,11 @@ def has_personal_clients(app: App) -> bool:
     if app.model is None or source is None or (isinstance(source.make, type) and _is_ready_made(source)):
         return False
     return has_personal_layers(_element(source, "model", app.seed or 0))
+
+
+def sends_no_model(app: App) -> bool:
+    """Return whether an expanded application is the baseline whose clients train alone."""
+    return any(issubclass(each.role_class, LocalOnlyCoordinator) for each in _list_hostings(app).values())
 
 
 def calibrates_noise(app: App) -> bool:

@@ -20,7 +20,6 @@ from rolecall.architectures.base.peers.replicas import Replica
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator
 from rolecall.architectures.base.server.parameter_server import ParameterServer
 from rolecall.architectures.ifca import ClusterCoordinator, choose_cluster
-from rolecall.architectures.local_only import LocalOnlyCoordinator
 from rolecall.comparing.points import Point as Point
 from rolecall.comparing.points import PointTester, finite_or_none
 from rolecall.comparing.recording import ComparedRecording
@@ -110,8 +109,8 @@ def measure(
         held = meter.tested_models.items()
         on_models({str(role): whole_model(one, [model]) or personal(one.params, one.memory) for role, one in held})
     if meter.test_every > 1:
-        text = "%s: its models are read only every %d rounds, which inflates its costs to a score. %s."
-        logger.warning(text, label or app.name, meter.test_every, "Let its builder get test_every=1")
+        text = "%s: its models are read only every %d rounds, so its cost to a target may be overstated. %s."
+        logger.warning(text, label or app.name, meter.test_every, "Pass test_every=1 to its builder")
     if tests.points and not tests.points[-1].samples:
         text = "%s: no model was trained within the budget of %g %s, so the result is that of the initial model."
         logger.warning(text, label or app.name, budget, UNIT_NAMES[unit])
@@ -167,6 +166,7 @@ class _Meter:
         self._rounds: dict[RoleId, float] = {}
         self._served_rounds = 0  # that a parameter server has completed
         self._awaits_report = False  # a single holder has a new model, and has not yet reported its samples
+        self._has_stopped = False  # on purpose, as at the end of a privacy budget
         self._idle_steps = 0
         self._kinds: list[list[RoleInstance]] = []
         self._holders: dict[str, list[RoleInstance]] = {}  # by node
@@ -219,9 +219,6 @@ class _Meter:
     def _attach(self) -> None:
         nodes = list(self._sim.world.living())
         instances = [instance for node in nodes for instance in node.runtime.instances]
-        if self._unit == "bytes" and any(isinstance(each.role, LocalOnlyCoordinator) for each in instances):
-            problem = "it sends no model, so a budget of bytes would let it train almost without end"
-            raise ConfigError(self._app.name, problem, hint="Give a budget of samples or seconds")
         self.test_every = max((each.role.test_every for each in instances if isinstance(each.role, Replica)), default=1)
         self._kinds = _find_holders(self._app, instances)
         if len(self._kinds) == 1:
@@ -251,6 +248,7 @@ class _Meter:
         trained, node = record.values.get("trained"), record.role.home
         if not isinstance(trained, int):
             self._poll(node)
+            self._has_stopped = self._has_stopped or record.values.get("stopped_early") is True
             if "left_out" in record.values:
                 self.exclusions.append(record)
             if isinstance(epsilon := record.values.get("epsilon"), float):
@@ -289,7 +287,7 @@ class _Meter:
         held = HeldModel.of(state)
         server = instance.role if isinstance(instance.role, ParameterServer) else None
         if server is not None and server.state.round > self._served_rounds:
-            self._end_served_round(server.state.round)
+            self._end_served_round(instance, server.state.round)
         # Personal models change in a round even if the server's does not.
         is_new_round = isinstance(instance.role, PersonalCoordinator) and round_of(state) != self._rounds.get(
             instance.id
@@ -350,9 +348,11 @@ class _Meter:
             own = params_of(state)
         return HeldModel(own or served.params, memory_of(state))
 
-    def _end_served_round(self, round: int) -> None:
+    def _end_served_round(self, server: RoleInstance, round: int) -> None:
         """Note that the latest model is that of a round: a parameter server changes it before it counts the round."""
         self._served_rounds = round
+        if self._client_models and getattr(self._tests.model, "has_personal_layers", False):
+            self._read(server, has_reported=True)  # these change while the server fills a buffer
         if self._unit == "round":
             self._cost = msgspec.structs.replace(self._cost, round=float(round))
             if self._due <= round < self._budget:
@@ -400,7 +400,9 @@ class _Meter:
             return
         if self._unit != "round":
             problem = f"it ended after {self._spent():,.10g} of {self._budget:,.10g} {UNIT_NAMES[self._unit]}"
-            raise ConfigError(self._app.name, problem, hint="Increase its number of rounds")
+            if not self._has_stopped:
+                raise ConfigError(self._app.name, problem, hint="Increase its number of rounds")
+            logger.warning("%s: %s, since it stopped early. Its last model is compared.", self._app.name, problem)
         self._test(self._budget, is_last=True)
 
 

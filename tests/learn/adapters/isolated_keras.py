@@ -678,6 +678,15 @@ def test_a_test_uses_the_batches_of_a_loader_that_pads():
     assert adapter.evaluate(adapter.parameters(), make_padded()).loss == pytest.approx(4)
 
 
+def test_a_stateful_rnn_is_tested_in_its_own_batch_size():
+    model = keras.Sequential([keras.Input((None, 1), batch_size=5), layers.SimpleRNN(1, stateful=True)])
+    model.compile("sgd", "mse")
+    adapter, loader = KerasModel(model), make_padded()
+    x, y = (each.numpy() for each in loader.collate_fn(loader.dataset))
+    wanted = model.evaluate(x, y, batch_size=5, verbose=0)
+    assert adapter.evaluate(adapter.parameters(), loader).loss == pytest.approx(wanted, rel=1e-5)
+
+
 class NeedsWeights(keras.Sequential):
     def compute_loss(self, x, y, y_pred, sample_weight):
         return keras.ops.mean((y_pred[:, 0] - y) ** 2)

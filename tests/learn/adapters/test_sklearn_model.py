@@ -16,6 +16,7 @@ from sklearn.tree import DecisionTreeClassifier
 
 import rolecall as rc
 from rolecall.architectures import asp, diloco, dpsgd, fedasync, fedavg, fednova, fedprox, fedsgd, hermes, scaffold
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, SklearnModel
 from tests.learn.adapters.common import CLASSES, TARGETS, X, assert_close, check_engines, check_resume, check_seeds, run
 
@@ -227,9 +228,18 @@ def test_the_cells_of_a_matrix_are_the_same_for_clients_that_lack_classes(metric
     assert [history.last(f"client_cells_{at}") for at in range(len(wanted))] == pytest.approx(wanted)
 
 
-def test_a_matrix_that_cannot_be_aligned_is_nan(caplog):
-    own = {"cells": lambda y, found: metrics.confusion_matrix(y, found)}
-    model = SklearnModel(linear.SGDClassifier("log_loss"), inputs=3, classes=3, metrics=own)
+@pytest.mark.parametrize(
+    "metric",
+    [
+        lambda labels, found: metrics.confusion_matrix(labels, found),
+        lambda y, found: metrics.confusion_matrix(y, found).ravel(),
+        partial(metrics.confusion_matrix, normalize="true"),
+        metrics.precision_recall_fscore_support,
+    ],
+)
+def test_values_that_cannot_be_aligned_are_nan(metric, caplog):
+    forget_warnings()
+    model = SklearnModel(linear.SGDClassifier("log_loss"), inputs=3, classes=3, metrics={"cells": metric})
     y = np.repeat([0, 1, 2], 10)
     params = model.fit(model.parameters(), ArrayDataset(3 * np.eye(3)[y], y), epochs=3).params
     found = model.evaluate(params, ArrayDataset(3 * np.eye(3)[y[10:]], y[10:])).metrics

@@ -424,6 +424,7 @@ def test_a_rate_that_cannot_continue_as_in_one_training_gets_a_warning(lit, how,
     ("callback", "builder", "text"),
     [
         (("StochasticWeightAveraging", 0.05), fedavg, "discards all training"),
+        (("EMAWeightAveraging", None, True, 0.9, 1, 5), fedavg, "discards all training"),
         (("WeightAveraging",), fedsgd, "WeightAveraging has no effect"),
         (("GradientAccumulationScheduler", {2: 3}), fedavg, "never reaches epoch 2"),
     ],

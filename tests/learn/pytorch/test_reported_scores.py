@@ -19,6 +19,8 @@ from rolecall import learn
 from rolecall.architectures import ditto, dpsgd, fedavg, fedbuff
 from rolecall.learn import ArrayDataset, TorchModel
 
+PAIRS = ArrayDataset(np.eye(2, dtype=np.float32)[[0, 1] * 5], np.array([0, 1] * 5))
+
 
 def run(app):
     return rc.run_sync(app, engine="sim", seed=0)
@@ -210,12 +212,33 @@ def test_the_heads_of_deep_supervision_are_not_measured_as_classes(builder, join
         builder.app(TorchModel(Supervised(join), loss=supervised_loss, metrics=metrics), [(data, data)], rounds=1)
     )
     assert (history.last("client_dice"), history.last("train_dice"), history.last("train_size")) == (1, None, 6)
-    assert "metric 'dice' measures only tests" in caplog.text
+    assert "Training does not measure 'dice'" in caplog.text
 
 
 @pytest.mark.parametrize(("local", "warns"), [("0.*", True), ("1.*", False), (["0.*", "2.*"], False)])
 def test_warning_for_personal_layers_that_are_all_frozen(local, warns, caplog):
     net = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), nn.Linear(2, 2), nn.Linear(2, 2))
     net[:2].requires_grad_(False)
-    TorchModel(net, local=local)
+    run(fedavg.app(TorchModel(net, local=local), [PAIRS], rounds=1))
     assert ("names only frozen entries" in caplog.text) == warns
+
+
+class Averaged(nn.Module):
+    """Keeps a moving average, and returns labels in tests."""
+
+    def __init__(self):
+        super().__init__()
+        self.student, self.teacher = nn.Linear(2, 2), nn.Linear(2, 2).requires_grad_(False)
+
+    def forward(self, x):
+        if not self.training:
+            return self.teacher(x).argmax(1)
+        self.teacher.weight.lerp_(self.student.weight.detach(), 0.1)
+        return self.student(x)
+
+
+def test_a_personal_moving_average_and_decoded_labels_are_no_reason_for_warnings(caplog):
+    own = {"loss": lambda outputs, y: F.cross_entropy(outputs, y), "evaluate": lambda *_: {"f1": 1}}
+    model = TorchModel(Averaged(), local="teacher.*", metrics={"f1": MulticlassF1Score(2)}, **own)
+    assert 0 < run(fedavg.app(model, [PAIRS], rounds=1, lr=1.0, epochs=5)).last("train_f1") <= 1
+    assert "frozen entries" not in caplog.text and "does not measure" not in caplog.text

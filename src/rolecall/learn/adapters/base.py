@@ -228,10 +228,14 @@ def _read_arrays(data: Dataset, read: Callable[[Array], tuple[Any, Any]], at: Ar
     return x, np.asarray(y)
 
 
+def get_collated_size(data: Dataset) -> int | None:
+    """Return the batch size of a loader with its own collate function, which would pad a larger batch further."""
+    return None if getattr(data, "collate", None) is None else loader_batch_size(data)
+
+
 def read_test_batches(data: Dataset, size: int) -> Iterator[tuple[Array, Array]]:
-    """Yield all samples and labels, `size` at a time; a collate function, which may pad, gets its loader's batches."""
+    """Yield all samples and labels, at most `size` at a time."""
     read = open_arrays(data)
-    size = (getattr(data, "collate", None) and loader_batch_size(data)) or size
     return read_in_order(data, lambda at: read(at, int(at[0])), size)
 
 

@@ -22,6 +22,7 @@ from rolecall.learn.adapters.base import (
     GradientAdapter,
     SeededBatch,
     choose_state,
+    get_collated_size,
     make_score,
     pack_optimizer,
     read_test_batches,
@@ -127,7 +128,7 @@ class JaxModel(GradientAdapter):
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss and its metrics, averaged over the samples."""
         data, tree, sums, start = dataset_of(data), self.export(params), dict[str, Any](), 0
-        for x, y in read_test_batches(data, TEST_BATCH_SIZE):
+        for x, y in read_test_batches(data, get_collated_size(data) or TEST_BATCH_SIZE):
             loss, metrics, _ = _jit(_call_loss, 2)(self._loss, False, tree, SeededBatch(x, y, start))
             start += len(y)
             for name, value in {**metrics, "loss": loss}.items():

@@ -26,6 +26,7 @@ from rolecall.learn.adapters.base import (
     GradientAdapter,
     SeededBatch,
     choose_state,
+    get_collated_size,
     make_score,
     pack_optimizer,
     read_test_batches,
@@ -53,7 +54,7 @@ class KerasModel(GradientAdapter):
     need not be serializable.
     """
 
-    _keeps_lr_in_state = True  # in its momentum
+    _keeps_lr_in_state = True  # its optimizers with momentum do
 
     def __init__(self, model: Any, *, copy: bool = True) -> None:
         keras = _import_keras()
@@ -150,11 +151,12 @@ class KerasModel(GradientAdapter):
     def evaluate(self, params: Tensors, data: Dataset) -> Score:
         """Return the loss and the metrics that the model was compiled with."""
         data = dataset_of(data)
-        batches = [*read_test_batches(data, len(data))]
+        batches = [*read_test_batches(data, len(data) if self._states else get_collated_size(data) or len(data))]
         size = self._states[0].shape[0] if self._states else loader_batch_size(data) or TEST_BATCH_SIZE
-        given: dict[str, Any] = {"x": batches[0][0], "y": batches[0][1], "batch_size": size}
-        if len(batches) > 1:  # their shapes may differ
-            given = {"x": (batch for batch in batches), "steps": len(batches)}
+        given: dict[str, Any] = {"x": (batch for batch in batches), "steps": len(batches)}
+        if len({(x.shape[1:], y.shape[1:]) for x, y in batches}) == 1:
+            x, y = batches[0] if len(batches) == 1 else map(np.concatenate, zip(*batches, strict=True))
+            given = {"x": x, "y": y, "batch_size": size}
         with self._holding(params) as model, self._seeded(0):
             self._reset_states()
             found = model.evaluate(**given, verbose=0, return_dict=True)

@@ -192,19 +192,23 @@ class SklearnModel(ModelAdapter):
         found = scorer(estimator, x, y)
         if self._classes is None or not np.ndim(found) or np.isin(self._classes, y).all():
             return found
+        if "labels=" in repr(scorer).replace("labels=None", ""):
+            return found
+        try:
+            with taking_turns(), warnings.catch_warnings(action="ignore"):
+                whole = np.shape(scorer(estimator, x[[0] * len(self._classes)], self._classes))
+        except Exception:  # it needs real data
+            return found
         reported, values = np.union1d(y, estimator.predict(x)), np.full(len(self._classes), np.nan)
-        if len(found) != len(reported) or "labels=" in repr(scorer).replace("labels=None", ""):
+        if whole == values.shape and np.shape(found) == reported.shape:
+            values[reported] = found
+            return np.where(np.isin(self._classes, y), values, np.nan) if "recall_score" in repr(scorer) else values
+        if whole == np.shape(found):
             return found
-        if np.ndim(found) > 1 and "labels" in inspect.signature(metric).parameters:  # such as a confusion matrix
-            return _make_scorer(partial(metric, labels=self._classes), estimator)(estimator, x, y)
-        with taking_turns(), warnings.catch_warnings(action="ignore"):
-            whole = np.shape(scorer(estimator, x[[0] * len(values)], self._classes))
-        if np.ndim(found) > 1 and whole != np.shape(found):  # its cells would be averaged with others
+        labels = inspect.signature(metric).parameters.get("labels") if callable(metric) else None
+        if labels is None or labels.default is not None or np.asarray(found).dtype.kind != "i":  # only counts are 0
             raise ValueError("its shape depends on the classes in the data")
-        if whole != values.shape:  # not one value for each class
-            return found
-        values[reported] = found
-        return np.where(np.isin(self._classes, y), values, np.nan) if "recall_score" in repr(scorer) else values
+        return _make_scorer(partial(metric, labels=self._classes), estimator)(estimator, x, y)
 
     def _read(self, data: Dataset, seed: int = 0) -> tuple[Array, Array]:
         x, y = open_arrays(data)(np.arange(len(data)), seed)

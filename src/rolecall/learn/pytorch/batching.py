@@ -260,7 +260,7 @@ class Batching:
         if not known or not self._changes_outputs:
             return metrics
         problem = "the module returns other outputs in training than in tests"
-        warn_once(f"metric {known[0]!r} measures only tests, since {problem}.")
+        warn_once(f"Training does not measure {', '.join(map(repr, known))}, since {problem}.")
         return {name: metric for name, metric in metrics.items() if name not in known}
 
     def count_flops(self, data: Dataset) -> float | None:

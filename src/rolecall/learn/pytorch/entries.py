@@ -59,6 +59,12 @@ class Entries(NamedTuple):
         names = {name: LOCAL + name for name in self.local}
         return self.state(module, self.local).select(names) if names else NO_TENSORS
 
+    def warn_of_frozen_layers(self, initial: nn.Module, trained: Tensors) -> None:
+        """Warn if all personal layers are frozen, and nothing has written to them, as a moving average would."""
+        if set(self.local.values()) == {"frozen"} and trained == self.personal(initial):
+            problem = "local= names only frozen entries, and training has not changed them"
+            warn_once(f"{type(initial).__name__}: {problem}. For personal models, give them requires_grad=True.")
+
     def derive_weights(self, module: nn.Module, *, is_frozen: bool = False) -> None:
         """Compute each pruned or normalized `weight` from the values just loaded, as the next forward pass would.
 
@@ -108,9 +114,6 @@ def entries(module: nn.Module, exchange: Patterns | None, local: Patterns, *, ma
     personal = _chosen("local", local, names) - masks
     named = _chosen("local", local, {name: [name] for name in whole})
     _warn_of_personal_ties(module, [name for first in sorted(personal) for name in names[first] if name not in named])
-    if personal and not may_unfreeze and all(whole[name] == "frozen" for name in personal):
-        problem = f"local={local!r} names only frozen entries, so the clients' models do not differ"
-        warn_once(f"{type(module).__name__}: {problem}, unless an objective unfreezes them. Set requires_grad=True.")
     if exchange is None:
         shared = {first for first in names if whole[first] != "frozen"} - personal - masks
     else:

@@ -108,7 +108,11 @@ class Training:
             module, self._optimizer, context.lr, keep=self._keep_optimizer, memory=self._memory, by_steps=self._by_steps
         )
         hooks = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
+        has_callbacks = defines(module, "configure_callbacks")
+        watched = [each for each in module.parameters() if each.requires_grad and has_callbacks]
+        before = compute_checksums(watched)
         measured = _fit(module, loader, context, self._technique, hooks, by_steps=self._by_steps)
+        _warn_of_short_rounds(module, context.epochs, is_unchanged=compute_checksums(watched) == before)
         optimization.report_schedule(context.round)
         if callback := _find_callback(module, "BaseFinetuning"):
             optimization.report_finetuning(type(callback).__name__, context.epochs)
@@ -122,19 +126,19 @@ def _find_callback(module: Any, kind: str) -> Any:
     return next((each for each in module.trainer.callbacks if isinstance(each, base)), None)
 
 
-def _warn_of_short_rounds(module: Any, epochs: int) -> None:
+def _warn_of_short_rounds(module: Any, epochs: int, *, is_unchanged: bool) -> None:
     """Warn of a callback that needs a longer training than a round, which has a `Trainer` of its own."""
-    trainer = module.trainer
-    if epochs == 1 and _find_callback(module, "StochasticWeightAveraging"):
-        problem = "StochasticWeightAveraging discards all training: it averages the weights at the start of each epoch"
-    elif trainer.global_step == 1 and _find_callback(module, "WeightAveraging"):
-        problem = "WeightAveraging has no effect: it averages the weights of a single step"
+    averaging = _find_callback(module, "WeightAveraging")
+    if is_unchanged and (found := averaging or _find_callback(module, "StochasticWeightAveraging")):
+        problem = "discards all training, since its average is that of the first weights"
+    elif (found := averaging) and module.trainer.global_step == 1:
+        problem = "has no effect on a single step"
     elif (found := _find_callback(module, "GradientAccumulationScheduler")) and max(found.epochs) >= epochs:
-        problem = f"GradientAccumulationScheduler never reaches epoch {max(found.epochs)}"
+        problem = f"never reaches epoch {max(found.epochs)}"
     else:
         return
-    cure = "Callbacks start again in each round, so remove it, or train for more epochs in a round"
-    warn_once(f"{type(module).__name__}: {problem}. {cure}.")
+    cure = "Callbacks start again in each round, so remove it, or use longer rounds, as with fedavg's epochs="
+    warn_once(f"{type(module).__name__}'s {type(found).__name__} {problem}. {cure}.")
 
 
 def _fit(
@@ -170,7 +174,6 @@ def _fit(
     if by_steps and trainer.accumulate_grad_batches != technique.accumulate:
         problem = f"a callback of {type(module).__name__} accumulates batches, but here a step gets only its own"
         raise ConfigError("TorchModel", problem, hint="Give TorchModel accumulate= instead")
-    _warn_of_short_rounds(module, context.epochs)
     metrics = trainer.callback_metrics
     copies = {f"{name}_{suffix}" for name in log.names for suffix in ("step", "epoch")} - log.names
     logged = _plain_names({name: value for name, value in metrics.items() if name not in copies})
@@ -251,6 +254,7 @@ def compute_gradients(
     if compute_checksums(trained) != before:
         problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"
         raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)
+    _warn_of_short_rounds(module, context.epochs, is_unchanged=False)
     if keeper.is_changed:
         problem = f"a step or hook of {name} changes its optimizer, which has no effect where gradients are exchanged"
         warn_once(f"{problem}. Return a scheduler from configure_optimizers, or give optimizer= and a function as lr=.")

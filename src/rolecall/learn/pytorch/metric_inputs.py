@@ -157,8 +157,9 @@ def has_other_training_outputs(module: nn.Module, inputs: Inputs) -> bool:
     """Return whether a module gives one tensor in tests, but several or one with more dimensions in training."""
     with PrivateRandom(0).drawing(once=True), torch.no_grad():
         tested, trained = (scores(run(set_mode(module, training=mode), inputs)) for mode in (False, True))
-    is_tensor = isinstance(trained, torch.Tensor)
-    return isinstance(tested, torch.Tensor) and (not is_tensor or trained.squeeze().ndim > tested.squeeze().ndim)
+    if not isinstance(tested, torch.Tensor) or not tested.is_floating_point():  # such as decoded labels
+        return False
+    return not isinstance(trained, torch.Tensor) or trained.squeeze().ndim > tested.squeeze().ndim
 
 
 def probe_scale(loss: Criterion, module: nn.Module, inputs: Inputs, targets: Any) -> Scale:

@@ -494,8 +494,10 @@ class TorchModel:
             mean = steering.mean() if mu or control is not None else NO_TENSORS
             update = Update(lent.read(), read, loss, measured, mean)
             state = pack_state(context.state, update.params) if objective else select_state(memory)
-            kept = (resumed.state() if resumed else NO_TENSORS) | self._entries.personal(module) | state
-            return Trained(update, kept, made)
+            layers = self._entries.personal(module)
+            if self._entries.local:
+                self._entries.warn_of_frozen_layers(self._module, layers)
+            return Trained(update, (resumed.state() if resumed else NO_TENSORS) | layers | state, made)
 
     def check_objectives(self, objectives: Sequence[Objective]) -> None:
         """Raise `ConfigError` for an objective that this model cannot apply."""
