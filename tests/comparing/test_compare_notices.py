@@ -97,7 +97,7 @@ def test_seeds_that_share_their_noise_get_a_warning(noise_seed, seeds, warns, ca
 
 def test_warning_for_peers_that_report_rarely(caplog):
     compare([fedavg, "gossip"], test_every=1)
-    compare([fedavg], test_every=2)
+    compare([fedavg, "easgd"], test_every=2)
     assert "are read only every" not in caplog.text
     compare({"rare": partial(gossip.app, test_every=2)})
     assert "rare, seed 0: its models are read only every 2 rounds" in caplog.text
@@ -114,7 +114,7 @@ def test_a_budget_of_bytes_is_refused_without_models_to_send():
 def test_a_run_ends_at_its_last_model_when_its_privacy_budget_is_spent(budget, caplog):
     privacy = CentralDP(1.0, epsilon=7, noise_seed=1)
     last = compare([fedavg], rounds=None, privacy=privacy, **budget).runs[0].points[-1]
-    assert "since it stopped early" in caplog.text
+    assert "fedavg, seed 0: it ended after" in caplog.text
     app = fedavg.app(LogisticRegression, "digits", clients=2, rounds=100, privacy=privacy)
     history = rc.run_sync(app, engine="sim", seed=0)
     assert (last.round, last.epsilon, last.loss) == pytest.approx(

@@ -108,7 +108,11 @@ def measure(
     if on_models is not None:
         held = meter.tested_models.items()
         on_models({str(role): whole_model(one, [model]) or personal(one.params, one.memory) for role, one in held})
-    if meter.test_every > 1:
+    if meter.shortfall is not None:
+        logger.warning(
+            "%s: %s, since it stopped early. Its last model is compared.", label or app.name, meter.shortfall
+        )
+    if meter.test_every > 1 and len(meter.models) > 1:
         text = "%s: its models are read only every %d rounds, so its cost to a target may be overstated. %s."
         logger.warning(text, label or app.name, meter.test_every, "Pass test_every=1 to its builder")
     if tests.points and not tests.points[-1].samples:
@@ -153,6 +157,7 @@ class _Meter:
         self._client_models: dict[RoleId, HeldModel] = {}  # as they were when `models` were read
         self.exclusions: list[Metric] = []
         self.test_every = 1  # the rounds between two reports of a peer
+        self.shortfall: str | None = None  # how much of the budget a run that stopped early has spent
         self._app = app
         self._tests = tests
         self._unit = unit
@@ -402,7 +407,7 @@ class _Meter:
             problem = f"it ended after {self._spent():,.10g} of {self._budget:,.10g} {UNIT_NAMES[self._unit]}"
             if not self._has_stopped:
                 raise ConfigError(self._app.name, problem, hint="Increase its number of rounds")
-            logger.warning("%s: %s, since it stopped early. Its last model is compared.", self._app.name, problem)
+            self.shortfall = problem
         self._test(self._budget, is_last=True)
 
 

@@ -678,6 +678,14 @@ def test_a_test_uses_the_batches_of_a_loader_that_pads():
     assert adapter.evaluate(adapter.parameters(), make_padded()).loss == pytest.approx(4)
 
 
+def test_the_first_test_reads_all_batches_of_different_shapes():
+    last = layers.Dense(1, kernel_initializer="ones")
+    model = keras.Sequential([keras.Input((None, 1)), layers.Lambda(lambda x: keras.ops.sum(x, 1)), last])
+    model.compile("sgd", "mae", steps_per_execution=3)
+    adapter = KerasModel(model, copy=False)
+    assert adapter.evaluate(adapter.parameters(), make_padded()).loss == pytest.approx((12 * 1 + 3 * 19) / 15)
+
+
 def test_a_stateful_rnn_is_tested_in_its_own_batch_size():
     model = keras.Sequential([keras.Input((None, 1), batch_size=5), layers.SimpleRNN(1, stateful=True)])
     model.compile("sgd", "mse")

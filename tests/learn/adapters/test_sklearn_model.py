@@ -244,3 +244,13 @@ def test_values_that_cannot_be_aligned_are_nan(metric, caplog):
     params = model.fit(model.parameters(), ArrayDataset(3 * np.eye(3)[y], y), epochs=3).params
     found = model.evaluate(params, ArrayDataset(3 * np.eye(3)[y[10:]], y[10:])).metrics
     assert list(found) == ["cells"] and math.isnan(found["cells"]) and "lacks a class" in caplog.text
+
+
+def test_a_count_for_each_class_stays_if_the_data_lack_one():
+    own = {"predicted": lambda y, found: np.bincount(found)}
+    model, y = (
+        SklearnModel(linear.SGDClassifier("log_loss"), inputs=3, classes=3, metrics=own),
+        np.repeat([0, 1, 2], 10),
+    )
+    params = model.fit(model.parameters(), ArrayDataset(3 * np.eye(3)[y], y), epochs=3).params
+    assert list(model.evaluate(params, ArrayDataset(3 * np.eye(3)[y], y % 2)).metrics.values()) == [10, 10, 10]

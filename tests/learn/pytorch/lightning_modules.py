@@ -211,6 +211,24 @@ class Clipping(Weighted):
         self.clip_gradients(optimizer, 0.1, "norm")
 
 
+class WithLambda(Weighted):
+    def __init__(self):
+        super().__init__()
+        self.unused = nn.Parameter(torch.zeros(1, 3)[:, 2])
+
+    def configure_callbacks(self):
+        return [callbacks.LambdaCallback()]
+
+
+class AveragedAfterWarmUp(Weighted):
+    def configure_callbacks(self):
+        return [callbacks.WeightAveraging()]
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.1)
+        return [optimizer], [torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: epoch)]
+
+
 class WithCallback(Weighted):
     def __init__(self, kind, *arguments):
         super().__init__()

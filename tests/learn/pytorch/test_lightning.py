@@ -434,3 +434,20 @@ def test_warning_for_a_callback_that_needs_longer_rounds(callback, builder, text
     assert "Callbacks start again" not in caplog.text
     rc.run_sync(builder.app(lit.WithCallback(*callback), [LOADER], rounds=1, test=LOADER))
     assert text in caplog.text
+
+
+def test_an_own_lambda_callback_changes_nothing(lit):
+    plain, own = lit.Weighted(), lit.WithLambda()
+    own.layer = copy.deepcopy(plain.layer)
+    found, wanted = (
+        rc.run_sync(fedavg.app(net, [LOADER], rounds=3, keep_optimizer=True, test=LOADER), seed=1)
+        for net in (own, plain)
+    )
+    assert [found.curve(name) for name in ("loss", "train_loss")] == [
+        wanted.curve(name) for name in ("loss", "train_loss")
+    ]
+
+
+def test_averaging_is_not_blamed_for_a_rate_of_zero(lit, caplog):
+    rc.run_sync(fedavg.app(lit.AveragedAfterWarmUp(), [LOADER], rounds=2, keep_optimizer=True, test=LOADER))
+    assert "discards all training" not in caplog.text

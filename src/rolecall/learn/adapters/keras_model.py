@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import numpy as np
@@ -153,7 +153,7 @@ class KerasModel(GradientAdapter):
         data = dataset_of(data)
         batches = [*read_test_batches(data, len(data) if self._states else get_collated_size(data) or len(data))]
         size = self._states[0].shape[0] if self._states else loader_batch_size(data) or TEST_BATCH_SIZE
-        given: dict[str, Any] = {"x": (batch for batch in batches), "steps": len(batches)}
+        given: dict[str, Any] = {"x": _define_batches()(batches)}
         if len({(x.shape[1:], y.shape[1:]) for x, y in batches}) == 1:
             x, y = batches[0] if len(batches) == 1 else map(np.concatenate, zip(*batches, strict=True))
             given = {"x": x, "y": y, "batch_size": size}
@@ -408,6 +408,24 @@ def _list_seed_states(model: Any) -> list[Any]:
     kind = _import_keras().random.SeedGenerator
     of_loss = (each.state for each in getattr(model.loss, "__dict__", {}).values() if isinstance(each, kind))
     return [*(each for each in model.variables if each.name == "seed_generator_state"), *of_loss]
+
+
+@cache
+def _define_batches() -> Any:
+    """Return a class of batches that Keras can read again; building a model would use up some of a generator's."""
+
+    class Batches(_import_keras().utils.PyDataset):  # type: ignore[misc]
+        def __init__(self, batches: list[tuple[Array, Array]]) -> None:
+            super().__init__()
+            self._batches = batches
+
+        def __len__(self) -> int:
+            return len(self._batches)
+
+        def __getitem__(self, index: int) -> tuple[Array, Array]:
+            return self._batches[index]
+
+    return Batches
 
 
 def _compute_training_loss(model: Any, x: Any, y: Any) -> Any:

@@ -203,7 +203,7 @@ class SklearnModel(ModelAdapter):
         if whole == values.shape and np.shape(found) == reported.shape:
             values[reported] = found
             return np.where(np.isin(self._classes, y), values, np.nan) if "recall_score" in repr(scorer) else values
-        if whole == np.shape(found):
+        if np.shape(found) in (whole, values.shape):
             return found
         labels = inspect.signature(metric).parameters.get("labels") if callable(metric) else None
         if labels is None or labels.default is not None or np.asarray(found).dtype.kind != "i":  # only counts are 0

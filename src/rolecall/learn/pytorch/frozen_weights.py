@@ -152,7 +152,8 @@ def compute_checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Return the sum of each tensor's bits, taken as integers, with one wait for the device that they are on."""
     sums = []
     for value in tensors:
-        raw = value.detach().to_dense().flatten().contiguous().view(torch.uint8)
+        flat = value.detach().to_dense().flatten().contiguous()
+        raw = flat.as_strided(flat.shape, (1,)).view(torch.uint8)  # a single value is contiguous with any stride
         if raw.storage_offset() % 8:
             raw = raw.clone()
         sums.append((raw.view(torch.int64) if len(raw) and len(raw) % 8 == 0 else raw).sum())

@@ -107,12 +107,13 @@ class Training:
         optimization = Optimization(
             module, self._optimizer, context.lr, keep=self._keep_optimizer, memory=self._memory, by_steps=self._by_steps
         )
-        hooks = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
+        hooks: dict[str, Any] = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
         has_callbacks = defines(module, "configure_callbacks")
         watched = [each for each in module.parameters() if each.requires_grad and has_callbacks]
-        before = compute_checksums(watched)
+        sums = [compute_checksums(watched)]
+        hooks["on_train_epoch_end"] = lambda *_: sums.append(compute_checksums(watched))
         measured = _fit(module, loader, context, self._technique, hooks, by_steps=self._by_steps)
-        _warn_of_short_rounds(module, context.epochs, is_unchanged=compute_checksums(watched) == before)
+        _warn_of_short_rounds(module, context.epochs, is_undone=compute_checksums(watched) == sums[0] != sums[-1])
         optimization.report_schedule(context.round)
         if callback := _find_callback(module, "BaseFinetuning"):
             optimization.report_finetuning(type(callback).__name__, context.epochs)
@@ -126,10 +127,10 @@ def _find_callback(module: Any, kind: str) -> Any:
     return next((each for each in module.trainer.callbacks if isinstance(each, base)), None)
 
 
-def _warn_of_short_rounds(module: Any, epochs: int, *, is_unchanged: bool) -> None:
+def _warn_of_short_rounds(module: Any, epochs: int, *, is_undone: bool) -> None:
     """Warn of a callback that needs a longer training than a round, which has a `Trainer` of its own."""
     averaging = _find_callback(module, "WeightAveraging")
-    if is_unchanged and (found := averaging or _find_callback(module, "StochasticWeightAveraging")):
+    if is_undone and (found := averaging or _find_callback(module, "StochasticWeightAveraging")):
         problem = "discards all training, since its average is that of the first weights"
     elif (found := averaging) and module.trainer.global_step == 1:
         problem = "has no effect on a single step"
@@ -254,7 +255,7 @@ def compute_gradients(
     if compute_checksums(trained) != before:
         problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"
         raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)
-    _warn_of_short_rounds(module, context.epochs, is_unchanged=False)
+    _warn_of_short_rounds(module, context.epochs, is_undone=False)
     if keeper.is_changed:
         problem = f"a step or hook of {name} changes its optimizer, which has no effect where gradients are exchanged"
         warn_once(f"{problem}. Return a scheduler from configure_optimizers, or give optimizer= and a function as lr=.")
@@ -389,7 +390,7 @@ def _trainer(
         devices=[device.index] if device.index and is_known else 1,
         strategy=strategy(device),
         plugins=plugins,
-        callbacks=[package.callbacks.LambdaCallback(**each) for each in hooks],
+        callbacks=[_define_hooks(package)(each) for each in hooks],
         logger=import_module(f"{package.__name__}.loggers.logger").DummyLogger(),
         enable_checkpointing=False,
         enable_progress_bar=False,
@@ -397,6 +398,18 @@ def _trainer(
         num_sanity_val_steps=0,
         **options,
     )
+
+
+@cache
+def _define_hooks(package: Any) -> type:
+    """Return a callback made of functions. Lightning would replace a `LambdaCallback` by one of the module's."""
+
+    class Hooks(package.Callback):  # type: ignore[misc]
+        def __init__(self, functions: Mapping[str, Any]) -> None:
+            for name, function in functions.items():
+                setattr(self, name, function)
+
+    return Hooks
 
 
 @cache
