@@ -153,10 +153,11 @@ class KerasModel(GradientAdapter):
         data = dataset_of(data)
         batches = [*read_test_batches(data, len(data) if self._states else get_collated_size(data) or len(data))]
         size = self._states[0].shape[0] if self._states else loader_batch_size(data) or TEST_BATCH_SIZE
-        given: dict[str, Any] = {"x": _define_batches()(batches)}
         if len({(x.shape[1:], y.shape[1:]) for x, y in batches}) == 1:
             x, y = batches[0] if len(batches) == 1 else map(np.concatenate, zip(*batches, strict=True))
-            given = {"x": x, "y": y, "batch_size": size}
+            given: dict[str, Any] = {"x": x, "y": y, "batch_size": size}
+        else:
+            given = {"x": _define_batches()(batches)}
         with self._holding(params) as model, self._seeded(0):
             self._reset_states()
             found = model.evaluate(**given, verbose=0, return_dict=True)

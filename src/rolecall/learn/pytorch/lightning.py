@@ -107,13 +107,11 @@ class Training:
         optimization = Optimization(
             module, self._optimizer, context.lr, keep=self._keep_optimizer, memory=self._memory, by_steps=self._by_steps
         )
+        sums: list[list[int]] = []
         hooks: dict[str, Any] = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
-        has_callbacks = defines(module, "configure_callbacks")
-        watched = [each for each in module.parameters() if each.requires_grad and has_callbacks]
-        sums = [compute_checksums(watched)]
-        hooks["on_train_epoch_end"] = lambda *_: sums.append(compute_checksums(watched))
+        hooks |= dict.fromkeys(("on_fit_start", "on_train_epoch_end"), lambda *_: sums.append(_sum_averaged(module)))
         measured = _fit(module, loader, context, self._technique, hooks, by_steps=self._by_steps)
-        _warn_of_short_rounds(module, context.epochs, is_undone=compute_checksums(watched) == sums[0] != sums[-1])
+        _warn_of_short_rounds(module, context.epochs, is_undone=_sum_averaged(module) == sums[0] != sums[-1])
         optimization.report_schedule(context.round)
         if callback := _find_callback(module, "BaseFinetuning"):
             optimization.report_finetuning(type(callback).__name__, context.epochs)
@@ -127,12 +125,21 @@ def _find_callback(module: Any, kind: str) -> Any:
     return next((each for each in module.trainer.callbacks if isinstance(each, base)), None)
 
 
+def _find_averaging(module: Any) -> Any:
+    return _find_callback(module, "WeightAveraging") or _find_callback(module, "StochasticWeightAveraging")
+
+
+def _sum_averaged(module: nn.Module) -> list[int]:
+    """Return the checksums of the trained parameters if a callback averages them, and otherwise none."""
+    trained = (each for each in module.parameters() if each.requires_grad)
+    return compute_checksums(trained) if _find_averaging(module) else []
+
+
 def _warn_of_short_rounds(module: Any, epochs: int, *, is_undone: bool) -> None:
     """Warn of a callback that needs a longer training than a round, which has a `Trainer` of its own."""
-    averaging = _find_callback(module, "WeightAveraging")
-    if is_undone and (found := averaging or _find_callback(module, "StochasticWeightAveraging")):
+    if is_undone and (found := _find_averaging(module)):
         problem = "discards all training, since its average is that of the first weights"
-    elif (found := averaging) and module.trainer.global_step == 1:
+    elif (found := _find_callback(module, "WeightAveraging")) and module.trainer.global_step == 1:
         problem = "has no effect on a single step"
     elif (found := _find_callback(module, "GradientAccumulationScheduler")) and max(found.epochs) >= epochs:
         problem = f"never reaches epoch {max(found.epochs)}"
