@@ -54,6 +54,7 @@ def replace_roles(app: App, roles: str, role: Any, options: dict[str, Any], chos
     def change(whole: App, id: RoleId, old: RoleSpec) -> RoleSpec:
         spec = _changed(whole, id, old, role, options)
         checked_alone(whole, id, spec if app.is_expanded else final_role(app, id, spec, "replace"), "replace")
+        _warn_of_split_options(app, whole, id, old, spec)
         if role is not None:
             _warn_of_lost_behavior(whole, id, spec)
             _warn_of_unused_defaults(
@@ -64,6 +65,19 @@ def replace_roles(app: App, roles: str, role: Any, options: dict[str, Any], chos
     result = _change_roles(app, roles, change)
     unused = set[str]() if app.is_expanded else _referenced(app) - _referenced(result)
     return with_fields(result, parameters={name: value for name, value in app.parameters.items() if name not in unused})
+
+
+def _warn_of_split_options(app: App, whole: App, id: RoleId, old: RoleSpec, new: RoleSpec) -> None:
+    """Warn of a new value for an option that only repeats another role's; a class lists those in `_repeats`."""
+    class_ = importing.load(new.class_, f"replace {id}", whole.import_from)
+    for name in getattr(class_, "_repeats", ()):
+        shared, value = old.options.get(name), new.options.get(name)
+        if not (isinstance(shared, str) and isinstance(value, Real)) or value == app.parameters.get(name):
+            continue
+        others = (key for specs in app.roles.values() for key in specs if specs[key].options.get(name) == shared)
+        if other := next((key for key in others if key != id.name), None):
+            text = "%s: %s=%s does not change that of the %s, which applies it. Give the builder %s=."
+            logger.warning(text, id, name, value, other, name)
 
 
 def _warn_of_unused_defaults(whole: App, id: RoleId, spec: RoleSpec, chosen: Collection[str]) -> None:
@@ -149,11 +163,11 @@ def _changed(whole: App, id: RoleId, old: RoleSpec, role: Any, options: dict[str
     extensions = list(dict.fromkeys([*old.extensions, *new.extensions]))
     kept, elements, filled = old.options, old.elements, dict[str, Any]()
     if isinstance(found, type) and issubclass(found, Role):
+        found = combined(found, tuple(importing.load(each, f"replace {id}", whole.import_from) for each in extensions))
         parameters = signature_of(found).parameters
         takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         kept = {key: value for key, value in kept.items() if takes_any or key in parameters}
-        loaded = (importing.load(each, f"replace {id}", whole.import_from) for each in extensions)
-        declared = declarations(combined(found, tuple(loaded))).elements
+        declared = declarations(found).elements
         elements = {slot: element for slot, element in elements.items() if slot in declared}
         filled = {slot: options[slot] for slot in options if slot in declared and slot not in parameters}
     return RoleSpec(

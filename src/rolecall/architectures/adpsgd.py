@@ -296,7 +296,7 @@ def _assemble(build: Build) -> rc.App:
     mode: dict[str, Any] = {"mode": {"$cycle": ["active", "passive"]}} if build["bipartite"] else {}
     aggregator = build.role("aggregator", {"exchange_sharing": sharing_elements(build)["sharing_method"]}, **mode)
     related = {"aggregator": {"neighbours": neighbours(build["topology"], "node*/aggregator", build.parameters)}}
-    return assemble_peers(build, related, beside={"aggregator": aggregator}, without=["deadline_s"])
+    return assemble_peers(build, related, beside={"aggregator": aggregator})
 
 
 ADPSGD = PEERS.variant(
@@ -307,6 +307,7 @@ ADPSGD = PEERS.variant(
     settings=[TrainingSettings, SharingSettings, _Graph],
     defaults={"rounds": 200, "lr": 0.3, "deadline_s": 5.0},
     fixed={"mode": "both"},
+    withholds={"trainer": ["deadline_s"]},
     refuses={"rule": "an exchange has only two models, too few for anything but their mean. Use dpsgd"},
 )
 

@@ -52,10 +52,6 @@ class InnerTrainer(Trainer, takes="local_steps batch_size lr epochs keep_optimiz
     lr = 4e-4
     keep_optimizer = True
 
-    def __post_init__(self) -> None:
-        self._given_local_steps = self.local_steps
-        super().__post_init__()
-
     @cached_property
     def _inner_model(self) -> Model:
         if isinstance(self.model, JaxModel):

@@ -79,10 +79,6 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     tiers: int = rc.option(5, "M, the number of tiers; with fewer clients, each is a tier", minimum=1)
     fraction: float = with_default(options.FRACTION, 1.0, "the fraction of a tier's clients that train in its rounds")
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._given_fraction = self.fraction
-
     @rc.task(resumable=True)
     async def run(self) -> None:
         self._timed_since_s: dict[rc.RoleId, float] = {}

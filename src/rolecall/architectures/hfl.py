@@ -136,10 +136,10 @@ def _assemble(build: Build) -> rc.App:
     rule = {"builder_rule": with_own_copies(of_macro["rule"])} if "rule" in of_macro else {}
     cell = build.role("cell", {"model": workload.model, **rule}, **of_cells)
     keeping = wait_for_heads(cell.options["deadline_s"], [cell.options["steps"]], cells)
-    first = make_coordinator(build, workload, keeping, [CellKeeper], in_tree=True, without=["deadline_s"])
+    first = make_coordinator(build, workload, keeping, [CellKeeper], in_tree=True)
     equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
     aggregator = build.role("aggregator", {**of_macro, "rule": equal})
-    selector = build.role("selector", without=["fraction"])
+    selector = build.role("selector")
     devices = f"device[1-{workload.clients}]"
     members = {
         f"cell{number}": {"devices": f"device[{low}-{high}]/trainer"}
@@ -179,6 +179,7 @@ HFL = ROUNDS.variant(
         "keep_optimizer": "its devices have no optimizer, and each cell always keeps its own. Remove it",
     },
     on_request=["fraction"],
+    withholds={"coordinator": ["deadline_s"], "selector": ["fraction"]},
 )
 
 

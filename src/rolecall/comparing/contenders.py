@@ -20,7 +20,7 @@ from rolecall.app.conversion import read_value
 from rolecall.app.spec import App, RoleSpec, with_fields
 from rolecall.app.values import overridden
 from rolecall.architectures import CATALOGUE
-from rolecall.architectures.base.building.architecture import Architecture, RefusedKeyword, UnknownKeyword
+from rolecall.architectures.base.building.architecture import ROLE_KINDS, Architecture, RefusedKeyword, UnknownKeyword
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError, RolecallError, nearest
 
@@ -54,11 +54,17 @@ class Contender:
     bound: Mapping[str, Any] = field(default_factory=dict)
 
     def defaults_beside(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the demo's options without its length of a round, if `options` give that in another unit."""
+        """Return the demo's options, except those for which `options` have another unit or a role with a default."""
         architecture, lengths = _architecture_of(self.builder), {"epochs", "local_steps"}
         given = {key for key in options.keys() & {*lengths, "budget_s"} if read_option(key, options[key]) is not None}
-        is_given = architecture is not None and bool(given & architecture.keywords.keys())
-        return {key: value for key, value in self.defaults.items() if not (is_given and key in lengths)}
+        if architecture is None or not self.defaults:
+            return dict(self.defaults)
+        roles = {kind: options[kind] for kind in ROLE_KINDS if kind in options and kind in architecture.keywords}
+        if any(isinstance(role, OptionText) for role in roles.values()):
+            search_current_directory()
+        own = architecture.find_own_defaults({kind: _read(self, kind, role) for kind, role in roles.items()}).keys()
+        replaced = own | (lengths if given & architecture.keywords.keys() or own & lengths else set())
+        return {key: value for key, value in self.defaults.items() if key not in replaced}
 
 
 def find_contender(name: str, given: Any, where: str = "compare", what: str = "architecture") -> Contender:

@@ -111,7 +111,7 @@ def added_later(declared: Option) -> Any:
     """Return the declaration of an option that a class has gained after its release.
 
     Subclasses may use its name for an attribute of their own. So the class reads the value from `_given_NAME`, and a
-    plain attribute of a subclass is neither replaced nor taken for a default.
+    plain attribute of a subclass is neither replaced nor taken for a default. A new declaration is.
     """
     return msgspec.structs.replace(declared, is_late=True)
 
@@ -307,6 +307,7 @@ def _add_constructor(cls: type) -> None:
     signature = _make_signature(options, inner)
     is_outermost = inner is None or not any(_describe_generated(vars(base).get("__init__")) for base in inner.__mro__)
     required = {name for name, each in options.items() if each.default is REQUIRED}
+    late = {name for base in cls.__mro__ for name, each in vars(base).get(_OWN, {}).items() if each.is_late}
 
     def __init__(self: Configurable, *args: Any, **kwargs: Any) -> None:
         bound: inspect.BoundArguments | None = None
@@ -321,7 +322,7 @@ def _add_constructor(cls: type) -> None:
         for name, declared in options.items():
             value = given.pop(name) if name in given else _copy_default(type(self), name, declared)
             declared.check(self, name, value)
-            if declared.is_late:
+            if name in late:
                 setattr(self, f"_given_{name}", value)
             if not declared.is_late or value != declared.default:
                 setattr(self, name, value)

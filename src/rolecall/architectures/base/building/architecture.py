@@ -20,6 +20,7 @@ from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.sites import SiteNames
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.core.call_text import means_none
+from rolecall.core.declarations import combined
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.options import (
     REQUIRED,
@@ -79,6 +80,7 @@ class Architecture:
         fixed: options of roles that are not keywords, with their values; `UNSET` leaves one to `assemble`.
         refuses: why each of these keywords has no meaning here, and what to do instead.
         on_request: options that roles get only if they are changed. A user's role may have its own of that name.
+        withholds: by kind of role, its options that a keyword of the same name does not set, since that is another's.
     """
 
     name: str
@@ -89,6 +91,7 @@ class Architecture:
     fixed: Mapping[str, Any] = dataclasses.field(default_factory=dict[str, Any])
     refuses: Mapping[str, str] = dataclasses.field(default_factory=dict[str, str])
     on_request: Collection[str] = ()
+    withholds: Mapping[str, Collection[str]] = dataclasses.field(default_factory=dict[str, Collection[str]])
 
     def variant(
         self,
@@ -100,6 +103,7 @@ class Architecture:
         fixed: Mapping[str, Any] | None = None,
         refuses: Mapping[str, str | None] | None = None,
         on_request: Collection[str] = (),
+        withholds: Mapping[str, Collection[str]] | None = None,
         **roles: type[rc.Role],
     ) -> Architecture:
         """Return an architecture that adds to this one or replaces parts of it; a reason of None lifts a refusal."""
@@ -113,6 +117,7 @@ class Architecture:
             {**self.fixed, **(fixed or {})},
             reasons,
             (*self.on_request, *on_request),
+            {**self.withholds, **(withholds or {})},
         )
 
     @cached_property
@@ -138,6 +143,20 @@ class Architecture:
         }
         undeclared = (word for word in COMMON_WORDS if word not in self._declared)
         return {**dict.fromkeys(undeclared, f"no role of {self.name} takes it. Remove it"), **absent, **self.refuses}
+
+    def list_routed(self, kind: str) -> set[str]:
+        """Return the keywords that are options of a kind of role."""
+        tested = ["test_every"] if kind == "coordinator" else []  # see `_with_test_every`
+        return self.keywords.keys() & {*constructor_options(self.roles[kind]), *tested}
+
+    def find_own_defaults(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the defaults that the user's roles among the `given` keywords have for those that reach them."""
+        found: dict[str, Any] = {}
+        for kind in filter(given.get, ROLE_KINDS):
+            own = list_own_defaults(class_) if isinstance(class_ := role_class(given[kind]), type) else {}
+            routed = self.list_routed(kind).difference(self.withholds.get(kind, ()))
+            found |= {name: own[name] for name in routed if name in own}
+        return found
 
     def build(self, model: Any, data: Any, given: Mapping[str, Any]) -> rc.App:
         """Return the application for a builder's arguments.
@@ -207,10 +226,16 @@ class Build:
                 if name in values and is_packaged(architecture.keywords[name].owner):
                     values[name] = _READERS[name](values[name])
         others = {name: value for name, value in given.items() if name not in self.given}
-        self.own_options = {kind: self._route_to_own_role(kind, others) for kind in ROLE_KINDS if self.given.get(kind)}
-        for name, value in others.items():
-            if not any(name in options for options in self.own_options.values()):
-                self._refuse(name, value)
+        own = {kind: self._route_to_own_role(kind, others) for kind in ROLE_KINDS if self.given.get(kind)}
+        last = {name: value for values in own.values() for name, value in values.items()}
+        for name in (name for name in others if name not in last):
+            self._refuse(name, others[name], last)
+        # Roles with different defaults for one name cannot share a parameter.
+        apart = {name for values in own.values() for name in values if not _is_same(values[name], last[name])}
+        self.own_options = {
+            kind: self.parameters.refer(**{name: value for name, value in values.items() if name not in apart})
+            for kind, values in own.items()
+        }
 
     def __getitem__(self, name: str) -> Any:
         self._used.add(name)
@@ -248,7 +273,8 @@ class Build:
         """Return the architecture's role of a kind with `options`, and the keywords that it takes except `without`."""
         architecture = self.architecture
         class_ = architecture.roles[kind]
-        taken = {name: each for name, each in constructor_options(class_).items() if name not in {*without, *options}}
+        others = {*without, *options, *architecture.withholds.get(kind, ())}
+        taken = {name: each for name, each in constructor_options(class_).items() if name not in others}
         fixed = {name: architecture.fixed[name] for name in taken if name in architecture.fixed}
         fixed = {name: value for name, value in fixed.items() if value is not UNSET and value != taken[name].default}
         routed = [name for name in taken if name in self.defaults]
@@ -273,16 +299,14 @@ class Build:
 
     def adopt_own_defaults(self) -> None:
         """Take the defaults of the user's roles for the keywords that reach them; other parts keep theirs."""
-        for kind in filter(self.given.get, ROLE_KINDS):
-            own = list_own_defaults(self.role_class(kind))
-            self.defaults |= {name: own[name] for name in self._list_routed(kind) if name in own}
+        self.defaults |= self.architecture.find_own_defaults(self.given)
 
     def warn_of_name_clashes(self) -> None:
         """Warn of an option of a user's role that has the name of a keyword which does not reach the role."""
         text = "%s: %s= does not set %s.%s, since it is not a keyword of the %s. Set it in a RoleSpec%s."
         for kind in filter(self.given.get, ROLE_KINDS):
             class_ = self.role_class(kind)
-            others = self.defaults.keys() - self._list_routed(kind) - self._get_configured(kind).keys()
+            others = self.defaults.keys() - self.architecture.list_routed(kind) - self._get_configured(kind).keys()
             for name in constructor_options(class_):
                 if name in others and (self.is_changed(name) or name in list_own_defaults(class_)):
                     other = "" if is_packaged(class_) else ", or rename the option"
@@ -290,10 +314,6 @@ class Build:
 
     def _get_configured(self, kind: str) -> Mapping[str, Any]:
         return given.options if isinstance(given := self.given[kind], rc.RoleSpec) else {}
-
-    def _list_routed(self, kind: str) -> set[str]:
-        tested = ["test_every"] if kind == "coordinator" else []  # see `_with_test_every`
-        return self.defaults.keys() & {*constructor_options(self.architecture.roles[kind]), *tested}
 
     def _read_sites(self) -> SiteNames | None:
         found = {word: sites for word in ("clients", "nodes") if (sites := SiteNames.read(word, self.given.get(word)))}
@@ -310,23 +330,25 @@ class Build:
         packaged = {name for role in self.architecture.roles.values() for name in constructor_options(role)}
         configured = self._get_configured(kind)
         values: dict[str, Any] = {}
-        for name, each in constructor_options(self.role_class(kind)).items():
+        extensions = given.extensions if isinstance(given := self.given[kind], rc.RoleSpec) else ()
+        class_ = self.role_class(kind)
+        class_ = combined(class_, tuple(map(role_class, extensions))) if issubclass(class_, rc.Role) else class_
+        for name, each in constructor_options(class_).items():
             if name in packaged or name in self.defaults:
                 continue
             if name in others and name in configured:
                 raise ConfigError(name, f"the RoleSpec of the {kind} overrides it", hint="Give it in one place")
             if name in others:
-                each.check(self.name, name, others[name])
+                each.check(self.name, name, python_number(others[name]))
                 values[name] = others[name]
             elif each.owner is not None and each.default is not REQUIRED and name not in configured:
-                values[name] = each.default
-        return self.parameters.refer(**values)
+                values[name] = each.default.replace("$", "$$") if type(each.default) is str else each.default
+        return values
 
-    def _refuse(self, name: str, value: Any) -> None:
+    def _refuse(self, name: str, value: Any, own: Collection[str]) -> None:
         architecture = self.architecture
         if name not in architecture.refusals:
-            known = [*self.defaults, *(name for options in self.own_options.values() for name in options)]
-            raise UnknownKeyword(self.name, name, known)
+            raise UnknownKeyword(self.name, name, [*self.defaults, *own])
         is_one_step = name == "local_steps" and getattr(architecture.roles["trainer"], name, None) == 1
         if not (means_none(value) or _is_same(value, ()) or (is_one_step and _is_same(value, 1))):
             raise RefusedKeyword(self.name, name, architecture.refusals[name])

@@ -108,7 +108,8 @@ def _require_taken(app: rc.App, changed: rc.App, node: str, name: str, defaults:
     before, after = app.roles[node][name], changed.roles[node][name]
     signature = signature_of(cast("type[rc.Role]", before.class_)).parameters
     given = {key: app.parameters[key] if value == f"${{{key}}}" else value for key, value in before.options.items()}
-    given = {key: value for key, value in given.items() if value != defaults.get(key, signature[key].default)}
+    defaults = {key: each.default for key, each in signature.items()} | dict(defaults)
+    given = {key: value for key, value in given.items() if value != defaults.get(key, UNSET)}
     objects = [key for key, element in before.elements.items() if element.value is not UNSET and key != "model"]
     lost = [key for key in given if key not in after.options] + [key for key in objects if key not in after.elements]
     shown = show(after.class_)

@@ -294,6 +294,7 @@ class GradientTrainer(Worker, ReleasingClient):
     computed = rc.Topic(learn.Gradient)
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_client",)
     activate_on_call: ClassVar[bool] = True
+    _repeats = ("lr",)
 
     batch_size: int | None = options.BATCH_SIZE
     lr: learn.LearningRate = options.LR

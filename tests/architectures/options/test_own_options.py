@@ -1,0 +1,165 @@
+"""The options and defaults of a user's roles reach the code that applies them, and no other role."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import etree, fedasync, fedavg, fedsgd, hfl, ps
+from rolecall.architectures.base import GradientTrainer, RandomSelector
+from rolecall.core.errors import ConfigError
+from rolecall.learn import LogisticRegression
+
+
+def build(module=fedavg, **options):
+    return module.app(LogisticRegression, "digits", clients=8, rounds=2, seed=1, **options)
+
+
+def digest(app):
+    return rc.run_sync(app, engine="sim").final.digest()
+
+
+class TwoSteps(fedavg.Trainer):
+    local_steps: int = rc.option(2)
+
+
+class ThreeSteps(TwoSteps):
+    local_steps = 3
+
+
+@pytest.mark.parametrize(
+    ("trainer", "given", "steps"), [(TwoSteps, {}, 2), (TwoSteps, {"local_steps": 5}, 5), (ThreeSteps, {}, 3)]
+)
+def test_redeclared_local_steps_are_taken(trainer, given, steps):
+    assert digest(build(trainer=trainer, **given)) == digest(build(local_steps=steps)) != digest(build())
+
+
+@pytest.mark.parametrize(("module", "kind"), [(ps, "coordinator"), (fedasync, "coordinator"), (etree, "aggregator")])
+@pytest.mark.parametrize("given", [{}, {"fraction": 0.5}, {"fraction": 0.25}], ids=str)
+def test_redeclared_fraction_is_taken(module, kind, given):
+    class Half(module.app.architecture.roles[kind]):
+        fraction: float = rc.option(0.5)
+
+    expected = build(module, **{"fraction": 0.5, **given})
+    if module is etree:  # all layers have the class
+        expected = rc.replace(expected, "node1/cluster2", fraction=0.5)
+    assert digest(build(module, **{kind: Half}, **given)) == digest(expected) != digest(build(module))
+
+
+class Client(fedavg.Trainer):
+    decay: float = rc.option(0.9)
+
+    async def setup(self):
+        await super().setup()
+        self.log(client_decay=self.decay)
+
+
+class Server(fedavg.Aggregator):
+    decay: float = rc.option(0.1)
+
+    async def setup(self):
+        await super().setup()
+        self.log(server_decay=self.decay)
+
+
+@pytest.mark.parametrize(("given", "expected"), [({}, (0.9, 0.1)), ({"decay": 0.5}, (0.5, 0.5))])
+def test_two_roles_keep_their_defaults_of_one_name(given, expected):
+    history = rc.run_sync(build(trainer=Client, aggregator=Server, **given), engine="sim")
+    assert (history.last("client_decay"), history.last("server_decay")) == expected
+
+
+def test_override_does_not_reach_only_one_of_two_roles():
+    with pytest.raises(ConfigError, match="decay"):
+        rc.run_sync(build(trainer=Client, aggregator=Server), overrides=["decay=0.5"])
+
+
+class Pattern(fedavg.Trainer):
+    text: str = rc.option("$layer.weight")
+    gain: float = rc.option(1.0, minimum=0)
+
+    async def setup(self):
+        await super().setup()
+        assert self.text == "$layer.weight"
+
+
+def test_default_with_a_dollar_sign_is_text():
+    assert digest(build(trainer=Pattern)) == digest(build())
+
+
+def test_range_of_an_own_option_holds_for_a_tensor():
+    import torch
+
+    with pytest.raises(ConfigError, match="gain is -1"):
+        build(trainer=Pattern, gain=torch.tensor(-1.0))
+
+
+class Damped(fedavg.Trainer):
+    gain: float = rc.option(1.0)
+
+    async def fitted(self, params, step, seed):
+        update = await super().fitted(params, step, seed)
+        return msgspec.structs.replace(update, params=params + (update.params - params) * self.gain)
+
+
+DAMPED = rc.RoleSpec(fedavg.Trainer, {"gain": 0.25}, extensions=[Damped])
+
+
+def test_replace_keeps_the_options_of_extensions():
+    app = build(trainer=DAMPED)
+    assert digest(rc.replace(app, "client*/trainer", batch_size=32)) == digest(app) != digest(build())
+
+
+def test_options_of_an_extension_beside_another_replaced_role():
+    assert digest(build(trainer=DAMPED, aggregator=Server)) == digest(build(trainer=Damped, gain=0.25))
+
+
+def test_options_of_an_extension_are_keywords():
+    trainer = rc.RoleSpec(fedavg.Trainer, extensions=[Damped])
+    assert digest(build(trainer=trainer, gain=0.25)) == digest(build(trainer=DAMPED))
+
+
+class HalfOfCells(RandomSelector):
+    fraction = 0.5
+
+
+class Patient(hfl.app.architecture.roles["coordinator"]):
+    deadline_s = 500.0
+
+
+def list_cell_options(**options):
+    return rc.expand(build(hfl, **options)).roles["cell1"]["cell"].options
+
+
+def test_default_of_a_selector_does_not_cancel_the_fraction_of_cells():
+    assert list_cell_options(selector=HalfOfCells, fraction=0.5)["fraction"] == 0.5
+    assert "fraction" not in list_cell_options(selector=HalfOfCells)
+
+
+def test_default_of_a_coordinator_does_not_become_the_deadline_of_cells():
+    assert list_cell_options(coordinator=Patient) == list_cell_options()
+
+
+@pytest.mark.parametrize("module", [fedsgd, ps, hfl])
+def test_learning_rate_of_a_trainer_that_takes_no_step_gets_a_warning(module, caplog):
+    rc.replace(build(module), "*/trainer", batch_size=8)
+    build(module, trainer=GradientTrainer if module is not ps else None, lr=0.9)
+    assert not caplog.messages
+    rc.replace(build(module), "*/trainer", lr=0.9)
+    build(module, trainer=rc.RoleSpec(module.app.architecture.roles["trainer"], {"lr": 0.9}))
+    assert caplog.text.count("lr=0.9 does not change") == 2
+
+
+class Fast(fedavg.Trainer):
+    lr = 0.5
+
+
+@pytest.mark.parametrize("trainer", [Fast, f"{__name__}:Fast", rc.RoleSpec(Fast)], ids=["class", "name", "spec"])
+def test_default_of_an_own_role_replaces_the_setting_of_a_demo(trainer):
+    options = {"own": {"trainer": trainer}, "keyword": {"lr": 0.5}}
+    contenders = dict.fromkeys(["plain", *options], "fedavg")
+    found = rc.compare(
+        contenders, LogisticRegression, "digits", clients=3, rounds=2, seeds=1, points=1, options=options
+    )
+    plain, own, keyword = (row["loss"] for row in found.summary())
+    assert own == keyword != plain
