@@ -379,3 +379,29 @@ def test_a_role_that_has_left_does_not_return_with_its_node(stops, sibling):
     related |= {"a/y": {"other": "a/x"}} if sibling is Sibling else {}
     history = simulate(rc.with_policy(make_app(roles, related), "rerun"), crash=(10, "a"))
     assert (history.last("members"), history.last("has_returned")) == ("a/y", 0)
+
+
+class Echo(rc.Role):
+    @rc.service
+    async def answer(self) -> None:
+        await anyio.sleep(0.2)
+
+
+class OnlyRoutine(rc.Role):
+    echoes: rc.Group[Echo] = rc.many()
+    state = rc.State(Count)
+
+    async def main(self):
+        while self.state.n < 5:
+            await self.safe_point()
+            await self.echoes.call(Echo.answer)
+            self.state.n += 1
+
+
+@pytest.mark.parametrize("policy", ["rerun", "reassign"])
+@pytest.mark.parametrize("crash_s", [0.1, 0.5, 0.9])
+def test_cancelled_main_of_a_crashed_node_does_not_end_the_restarted_one(policy, crash_s):
+    roles = {"server": {"top": OnlyRoutine}, "party[1-3]": {"echo": Echo}}
+    app = rc.with_policy(make_app(roles, {"server": {"echoes": "party*/echo"}}), policy)
+    history = simulate(app, (crash_s, "server"))
+    assert (history.status, history.states["server/top"].n, len(history.failures)) == ("ok", 5, 1)

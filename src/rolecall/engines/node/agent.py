@@ -436,7 +436,8 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
                 instance.start_main(partial(self._main_ended, instance))
 
     def _main_ended(self, instance: RoleInstance, error: Exception | None) -> None:
-        if self._routines.end_main(instance):
+        # The routine of a crashed node is cancelled later, when the conductor may have restarted it already.
+        if self._routines.end_main(instance) and not instance.node_lost:
             if error is not None and (state := DeclaredState.of(instance)) is not None:
                 self._states.failed[instance.id] = state
             super()._main_ended(instance, error)
