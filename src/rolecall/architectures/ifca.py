@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import Unpack
 
 import msgspec
+from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import keywords
@@ -70,7 +71,7 @@ class ClusterTrainer(PersonalTrainer):
             cause = "Unless it has just restarted, an override of `ask` must call super().ask"
             raise rc.errors.CallerError(f"{self.id}: it has chosen no cluster in this round. {cause}.")
         update = await super().fitted(start, step, seed)
-        return msgspec.structs.replace(update, params=await merging(self, params, _move, update.params, start, params))
+        return structs.replace(update, params=await merging(self, params, _move, update.params, start, params))
 
 
 class ClusterCoordinator(PersonalCoordinator):
@@ -120,8 +121,9 @@ class ClusterCoordinator(PersonalCoordinator):
                 if self.least_updates > 1:  # a robust rule keeps its tolerance when clients fail
                     missing = self._count_missing(sent, index) if len(updates) >= self.least_updates else 0
                     await self.aggregator._expect_exactly(len(updates) + missing)  # pyright: ignore[reportPrivateUsage]
-                mean = await self.aggregator.aggregate(updates, params)
-                models[index] = await merging(self, params, _move, mean, params, models[index])
+                trained = await merging(self, params, _move_back, updates, params, models[index])
+                models[index] = await self.aggregator.aggregate(trained, models[index])
+                del trained
             elif updates:
                 self.logger.warning("round %d: cluster %d has too few updates for the rule; unchanged", round, index)
         state.models, self._outdated = models, (0, ())  # the round may be a repetition
@@ -169,6 +171,13 @@ def choose_cluster(
 def _move(model: Tensors, origin: Tensors, target: Tensors) -> Tensors:
     """Return `target` plus the change from `origin` to `model`, with the running statistics of `model`."""
     return model.replace(target.only("trained") + (model.only("trained") - origin.only("trained")))
+
+
+def _move_back(updates: dict[rc.RoleId, Update], params: Tensors, model: Tensors) -> dict[rc.RoleId, Update]:
+    """Return updates as changes of their cluster's `model`, since a rule may depend on the weights themselves."""
+    if model == params:
+        return updates
+    return {who: structs.replace(each, params=_move(each.params, params, model)) for who, each in updates.items()}
 
 
 def _assemble(build: Build) -> rc.App:
