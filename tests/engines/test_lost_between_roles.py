@@ -216,3 +216,54 @@ def test_an_attribute_that_refers_into_an_element_is_not_reported(tmp_path, capl
     net = rc.ElementSpec(factory=lambda: nn.Sequential(nn.Linear(1, 1)))
     run(rc.RoleSpec(Aliasing, elements={"net": net}), checkpoints=tmp_path)
     assert any(tmp_path.iterdir()) and "changes its attribute" not in caplog.text
+
+
+def make_pair():
+    layer = nn.Linear(1, 1)
+    return layer, torch.optim.Adam(layer.parameters(), 0.1)
+
+
+class Optimizing(rc.Role):
+    uses: str = rc.option("", "the attribute that is used in each round")
+    rounds: int = rc.option(2, "how many rounds it runs")
+    state = rc.State(Count)
+    pair: tuple = rc.element()
+
+    async def setup(self) -> None:
+        self.layer, self.saved = self.pair
+        self.adam = torch.optim.Adam(self.layer.parameters(), 0.1)
+        self.sgd = torch.optim.SGD(self.layer.parameters(), 0.1)
+        self.schedule = torch.optim.lr_scheduler.StepLR(self.sgd, 1)
+        self.draws, self.noise = np.random.default_rng(0), torch.Generator()
+
+    async def main(self) -> None:
+        steps = {"saved": self.saved.step, "adam": self.adam.step, "sgd": self.sgd.step, "draws": self.draws.random}
+        steps["schedule"] = lambda: (self.sgd.step(), self.schedule.step())
+        steps["noise"] = lambda: torch.rand(1, generator=self.noise)
+        while self.state.round < self.rounds:
+            await self.safe_point()
+            self.layer.zero_grad()
+            (self.layer(torch.ones(1)) - 3).square().sum().backward()
+            self.sgd.param_groups[0]["lr"] = 0.1 / (1 + self.state.round)
+            steps[self.uses]()
+            self.state.round += 1
+            self.log(weight=self.layer.weight.item())
+
+
+def optimize(uses, rounds=2, **options):
+    pair = rc.ElementSpec(factory=make_pair)
+    return run(rc.RoleSpec(Optimizing, {"uses": uses, "rounds": rounds}, {"pair": pair}), seed=1, **options)
+
+
+@pytest.mark.parametrize("uses", ["adam", "schedule", "draws", "noise", "sgd", "saved"])
+def test_an_optimizer_or_generator_in_an_attribute_is_reported_if_it_has_state(uses, tmp_path, caplog):
+    optimize(uses, checkpoints=tmp_path)
+    found = [message.split()[4] for message in caplog.messages if "changes its attribute" in message]
+    assert found == ([] if uses in ("sgd", "saved") else [repr(uses)])
+
+
+def test_a_layer_and_its_optimizer_resume_as_one_element(tmp_path):
+    optimize("saved", checkpoints=tmp_path)
+    assert optimize("saved", 5, checkpoints=tmp_path, resume="last").last("weight") == optimize("saved", 5).last(
+        "weight"
+    )

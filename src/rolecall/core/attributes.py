@@ -10,6 +10,8 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
+import numpy as np
+
 Marks: TypeAlias = Mapping[str, object]
 
 _ITEMS: Final = 64
@@ -48,6 +50,8 @@ def _mark(value: Any, depth: int, ignored: Container[int]) -> object:
     if isinstance(value, dict | list | tuple | set | deque):
         items = islice(dict.values(value) if isinstance(value, dict) else value, _ITEMS if depth else 0)
         return len(value), [_mark(item, depth - 1, ignored) for item in items]
+    if type(value) is np.random.Generator:
+        return repr(value.bit_generator.state)
     if type(value).__module__ == "numpy" and value.dtype.kind in "biuf":
         return value.flat[:_ITEMS].tobytes()
     torch = sys.modules.get("torch")
@@ -55,4 +59,10 @@ def _mark(value: Any, depth: int, ignored: Container[int]) -> object:
         return repr(value.detach().flatten()[:_ITEMS].tolist())
     if torch is not None and isinstance(value, torch.nn.Module):
         return _mark([each for each in value.parameters() if each.requires_grad][-2:], 1, ignored)
+    if torch is not None and isinstance(value, torch.Generator):
+        return value.get_state().numpy().tobytes()
+    if torch is not None and isinstance(value, torch.optim.Optimizer):  # its rate may be set anew in each round
+        return _mark(list(value.state.values())[-2:], 2, ignored)
+    if torch is not None and isinstance(value, torch.optim.lr_scheduler.LRScheduler):
+        return value.last_epoch
     return id(value)

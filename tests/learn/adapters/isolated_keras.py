@@ -722,3 +722,15 @@ def test_a_scaled_step_does_not_change_the_momentum(options, caplog):
 
     assert_close(train(0.02), train(keras.optimizers.schedules.ExponentialDecay(0.02, 1, 1.0)))
     assert "lr= replaces" not in caplog.text
+
+
+def test_scaffold_does_not_warn_of_clipping_that_follows_its_correction(caplog):
+    forget_warnings()
+    model = keras.Sequential([keras.Input((4,)), layers.Dense(1)])
+    model.compile(keras.optimizers.SGD(0.1, global_clipnorm=1e-3), "mse")
+    adapter = KerasModel(model)
+    params = adapter.parameters()
+    found = adapter.train(params, TARGETS, steps=range(1), lr=0.1, control=params * 0 + 100).update.params
+    assert found.distance(params) == pytest.approx(1e-4, rel=0.01)
+    run(scaffold, model, TARGETS, rounds=1)
+    assert "clip_norm" not in caplog.text

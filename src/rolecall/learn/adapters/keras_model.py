@@ -55,6 +55,7 @@ class KerasModel(GradientAdapter):
     """
 
     _keeps_lr_in_state = True  # its optimizers with momentum do
+    _clips_in_step = True  # so after a correction of the gradient
 
     def __init__(self, model: Any, *, copy: bool = True) -> None:
         keras = _import_keras()

@@ -22,7 +22,7 @@ from rolecall.learn.pytorch.drawing import DrawPolicy, DrawStream, exclude_other
 from rolecall.learn.pytorch.heads import HeadWatch
 from rolecall.learn.pytorch.internals import list_forward_hooks, tree_leaves, tree_map_only
 from rolecall.learn.pytorch.layout import may_gain, try_channels_last
-from rolecall.learn.pytorch.losses import Criterion, Numbers
+from rolecall.learn.pytorch.losses import Criterion, Numbers, scores
 from rolecall.learn.pytorch.measuring import Measurement, Metrics
 from rolecall.learn.pytorch.metric_inputs import (
     Scale,
@@ -282,7 +282,7 @@ class Batching:
             return self._flops[shapes]
         return None
 
-    def check_head(self, data: Dataset, head: str) -> None:
+    def check_head(self, data: Dataset, head: str, *, trains_forward: bool) -> None:
         """Raise `ConfigError` unless the layer that was taken for the head produces the module's outputs."""
         if self._found_head is None:
             hint = "Name the head, as in TorchModel(Net, local='fc.*')"
@@ -292,10 +292,13 @@ class Batching:
                     with PrivateRandom(0).drawing(once=True), torch.enable_grad():
                         outputs = run_with_repairs(module, inputs)[0]
                 except Exception:  # such as a module that only a function of the user's can call
-                    warn_once(f"{type(module).__name__}: the head is assumed to be its last layer, {head!r}. {hint}.")
-                    self._found_head = head
+                    pass
                 else:
-                    self._found_head = watch.find(outputs, hint)
+                    if trains_forward or not watch.has_later_layer(scores(outputs)):
+                        self._found_head = watch.find(outputs, hint)
+            if self._found_head is None:
+                warn_once(f"{type(module).__name__}: the head is assumed to be its last layer, {head!r}. {hint}.")
+                self._found_head = head
         if self._found_head != head:
             problem = f"its last trained layer is {head!r}, but {self._found_head!r} produces the outputs"
             hint = f"Name the trained layers that are personal, such as TorchModel(Net, local='{self._found_head}.*')"

@@ -84,6 +84,12 @@ class HeadWatch:
         self._producers.clear()
         return self._head
 
+    def has_later_layer(self, outputs: Any) -> bool:
+        """Return whether a layer that the last pass has not called could take `outputs`, as a head takes embeddings."""
+        widths = {each.shape[-1] for each in tree_leaves(outputs) if isinstance(each, torch.Tensor) and each.ndim}
+        uncalled = (self._module.get_submodule(name) for name in self._hooks.keys() - self._inputs.keys())
+        return any(getattr(layer, "in_features", None) in widths for layer in uncalled)
+
     def keep_pass(self, outputs: Any) -> None:
         """Remember that the last forward pass has given `outputs`, since other penalties may make further passes."""
         self._kept = {id(outputs): (dict(self._inputs), set(self._repeated))}

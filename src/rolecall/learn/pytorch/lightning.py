@@ -104,6 +104,10 @@ class Training:
 
     def __call__(self, module: nn.Module, loader: DataLoader[Any], context: TrainingContext) -> dict[str, float]:
         """Train; return the mean loss of the last epoch, and what the module has logged."""
+        unused = {"clip_norm": self._technique.clip_norm is not None, "accumulate": self._technique.accumulate != 1}
+        if not module.automatic_optimization and (option := next(filter(unused.get, unused), None)):
+            problem = f"{option}= cannot be applied, since {type(module).__name__} optimizes manually"
+            raise ConfigError("TorchModel", problem, hint="Remove it, and do that in `training_step`")
         optimization = Optimization(
             module, self._optimizer, context.lr, keep=self._keep_optimizer, memory=self._memory, by_steps=self._by_steps
         )
@@ -113,6 +117,7 @@ class Training:
         measured = _fit(module, loader, context, self._technique, hooks, by_steps=self._by_steps)
         _warn_of_short_rounds(module, context.epochs, is_undone=_sum_averaged(module) == sums[0] != sums[-1])
         optimization.report_schedule(context.round)
+        optimization.report_idle()
         if callback := _find_callback(module, "BaseFinetuning"):
             optimization.report_finetuning(type(callback).__name__, context.epochs)
         self.state = optimization.state()

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from torch.optim import Optimizer
+
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
@@ -51,6 +53,7 @@ class Optimization:
         self._has_rate = False
         self._first_rates: list[tuple[dict[str, Any], float]] = []
         self._trained_at_start: set[int] = set()
+        self._idle: dict[Optimizer, int] = {}
         vars(module)["configure_optimizers"] = self._configure
 
     def _configure(self) -> Any:
@@ -79,16 +82,22 @@ class Optimization:
             cure = "Give TorchModel optimizer= to use lr="
             warn_once(f"{self._name}.configure_optimizers sets the learning rate, not the architecture's lr. {cure}.")
         self._trained_at_start = _find_trained(trainer)
+        if self._by_steps and len(trainer.optimizers) > 1:
+            self._idle = {each: at for at, each in enumerate(trainer.optimizers, 1) if isinstance(each, Optimizer)}
+            for each in self._idle:
+                each.register_step_post_hook(self._note_step)
         configs = trainer.lr_scheduler_configs
         self._has_scheduler = bool(configs)
         for config in configs:
             self._check(config)
             config.strict = False  # one that monitors a validation metric is skipped, with Lightning's warning
         if self._keep:
-            self._resumed = [Resumed(each, self._memory, at) for at, each in enumerate(trainer.optimizers)]
-            self._follow_added_groups(trainer)
             if configs and not self._reads_trainer:
                 self._schedule = ResumedSchedule([config.scheduler for config in configs], self._memory)
+            self._resumed = [Resumed(each, self._memory, at) for at, each in enumerate(trainer.optimizers)]
+            self._follow_added_groups(trainer)
+            if self._schedule is not None:
+                self._schedule.resume()
                 if self._schedule.has_changed:
                     problem = "has other settings than before, but continues from the saved learning rate"
                     warn_once(f"{self._name}'s scheduler {problem}. {_SCHEDULE_BY_ROUND}.")
@@ -139,6 +148,17 @@ class Optimization:
             raise ConfigError("TorchModel", f"the learning rate was 0 in all steps, and {problem}", hint=cure)
         if round > 1:
             warn_once(f"{problem}. {cure}.")
+
+    def _note_step(self, optimizer: Optimizer, *_: Any) -> None:
+        self._idle.pop(optimizer, None)
+
+    def report_idle(self) -> None:
+        """After a round of a few steps, warn of an optimizer that has made none."""
+        if self._idle:
+            which = f"{min(self._idle.values())} of {len(self._module.trainer.optimizers)}"
+            cause = "`batch_idx` and `global_step` restart in each round"
+            cure = "If they choose the optimizer, raise local_steps"
+            warn_once(f"{self._name}'s optimizer {which} made no step in a round. {cause}. {cure}.")
 
     def report_finetuning(self, callback: str, epochs: int) -> None:
         """After a round, warn if the finetuning callback has had no effect, which it then has in no round."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import chain
 from typing import Any, cast
@@ -169,7 +169,7 @@ class Minimization:
             gradients = {} if objective.is_additive else {name: parameters[name].grad for name in skipped}
             idle = {name for name, gradient in gradients.items() if gradient is None or not gradient.any()}
             given = {name: each for name, each in parameters.items() if name not in idle}
-            with self._drawing():
+            with self._drawing(), _without_autocast(self.context.device.type):
                 returned = cast(Any, objective).adjust_gradients(_densify(given), self.context)
             if returned is not None:
                 where = f"{type(objective).__name__}.adjust_gradients"
@@ -180,6 +180,12 @@ class Minimization:
         if self._proximal.mu:
             held = {name: value for name, value in parameters.items() if name in self.context.received_parameters}
             self._proximal.adjust_gradients(_densify(held), self.context)
+
+
+def _without_autocast(kind: str) -> AbstractContextManager[object]:
+    """Return a context in full precision, since a user's loop may make its step under autocast."""
+    is_on = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
+    return torch.autocast(kind, enabled=False) if is_on else nullcontext()
 
 
 def _warn_of_untrained_fields(objective: Objective, net: nn.Module) -> None:

@@ -446,7 +446,8 @@ class TorchModel:
 
         data = dataset_of(data)
         if self._assumed_head is not None and len(data):
-            self._batching.check_head(data, self._assumed_head)
+            is_own_loop = self.has_own_training or self._is_lightning
+            self._batching.check_head(data, self._assumed_head, trains_forward=not is_own_loop)
         if objective and isinstance(steps, range):
             from rolecall.learn.pytorch.minimizing import warn_of_short_training
 

@@ -23,16 +23,19 @@ class ResumedSchedule:
 
     def __init__(self, schedulers: Sequence[Any], memory: Tensors | None) -> None:
         self._schedulers = schedulers
-        states = self._read()
-        self._initial = dict(_list_numbers(states, _PREFIX))
-        kept = {name: memory[name].item() for name in memory if name in self._initial} if memory else {}
-        self.has_resumed = bool(kept)
+        self._initial = dict(_list_numbers(self._read(), _PREFIX))
+        self._kept = {name: memory[name].item() for name in memory if name in self._initial} if memory else {}
+        self.has_resumed = bool(self._kept)
         self._checksum = zlib.crc32(repr(([type(each).__name__ for each in schedulers], self._initial)).encode())
         self.has_changed = memory is not None and _CHECKSUM in memory and memory[_CHECKSUM].item() != self._checksum
         """Whether the schedulers were made with other settings than those that `memory` is of."""
-        if not kept:
+
+    def resume(self) -> None:
+        """Load the numbers. Optimizers are resumed before this, but after the constructor has read their settings."""
+        if not self._kept:
             return
-        for scheduler, (state, groups) in zip(schedulers, _replace_numbers(states, _PREFIX, kept), strict=True):
+        states = _replace_numbers(self._read(), _PREFIX, self._kept)
+        for scheduler, (state, groups) in zip(self._schedulers, states, strict=True):
             scheduler.load_state_dict(state)
             for group, settings in zip(scheduler.optimizer.param_groups, groups, strict=True):
                 group.update(settings)

@@ -58,6 +58,6 @@ def warn_of_clipping(algorithm: str, model: object, objectives: Iterable[Objecti
                 f"{algorithm}: {type(each).__name__}.adjust_gradients acts before the correction. If it clips or masks "
                 "gradients, do that in your optimizer's step instead, which gets the corrected ones."
             )
-    if getattr(model, "clip_norm", None) is not None:
+    if getattr(model, "clip_norm", None) is not None and not getattr(model, "_clips_in_step", False):
         problem = "clip_norm acts before the correction, so the model converges to a wrong point if it clips there"
         warn_once(f"{algorithm}: {problem}. Use a limit above the clients' usual gradient norms.")
