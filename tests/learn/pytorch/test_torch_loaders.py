@@ -156,3 +156,24 @@ def test_batch_norm_trains_on_a_loader_that_was_given_no_batch_size(caplog):
 def test_the_seed_of_the_context_seeds_numpy_and_differs_between_steps():
     seeds = [given(Own(), seed=2**63 - 1, steps=range(step, step + 1))[1].seed for step in range(3)]
     assert len({np.random.RandomState(seed).rand() for seed in seeds}) == 3
+
+
+SIZES = []
+
+
+class Embedded(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.frozen, self.head = nn.Embedding(21, 4).requires_grad_(False), nn.Linear(4, 2)
+
+    def forward(self, tokens):
+        SIZES.append(len(tokens))
+        return self.head(nn.functional.dropout(self.frozen(tokens), 0.1, self.training))
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_trial_passes_take_at_most_two_samples(size):
+    SIZES.clear()
+    loader = DataLoader(list(zip(torch.arange(4), Y, strict=False)), size)
+    rc.run_sync(fedavg.app(Embedded(), [loader, loader], test=loader, rounds=1), engine="sim")
+    assert max(SIZES) == 2

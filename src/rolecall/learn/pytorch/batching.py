@@ -320,9 +320,9 @@ class Batching:
                 return trial(module, self.known_repairs.apply(inputs), targets)
 
         try:
-            return attempt(8)
+            return attempt(2)  # more may need several times the memory of the user's batches
         except Exception:
-            for count in (2, 1, resolve_batch_size(data, None)):
+            for count in (8, 1, resolve_batch_size(data, None)):
                 with suppress(Exception):
                     return attempt(count)
             raise

@@ -82,7 +82,7 @@ class Optimization:
             cure = "Give TorchModel optimizer= to use lr="
             warn_once(f"{self._name}.configure_optimizers sets the learning rate, not the architecture's lr. {cure}.")
         self._trained_at_start = _find_trained(trainer)
-        if self._by_steps and len(trainer.optimizers) > 1:
+        if self._by_steps and not self._module.automatic_optimization:
             self._idle = {each: at for at, each in enumerate(trainer.optimizers, 1) if isinstance(each, Optimizer)}
             for each in self._idle:
                 each.register_step_post_hook(self._note_step)
@@ -157,7 +157,7 @@ class Optimization:
         if self._idle:
             which = f"{min(self._idle.values())} of {len(self._module.trainer.optimizers)}"
             cause = "`batch_idx` and `global_step` restart in each round"
-            cure = "If they choose the optimizer, raise local_steps"
+            cure = "If they decide when it steps, raise local_steps"
             warn_once(f"{self._name}'s optimizer {which} made no step in a round. {cause}. {cure}.")
 
     def report_finetuning(self, callback: str, epochs: int) -> None:
