@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator
 from functools import cached_property
@@ -235,10 +236,12 @@ class Optimizing(rc.Role):
         self.sgd = torch.optim.SGD(self.layer.parameters(), 0.1)
         self.schedule = torch.optim.lr_scheduler.StepLR(self.sgd, 1)
         self.draws, self.noise = np.random.default_rng(0), torch.Generator()
+        self.plain, self.legacy = random.Random(0), np.random.RandomState(0)
 
     async def main(self) -> None:
         steps = {"saved": self.saved.step, "adam": self.adam.step, "sgd": self.sgd.step, "draws": self.draws.random}
         steps["schedule"] = lambda: (self.sgd.step(), self.schedule.step())
+        steps |= {"plain": self.plain.random, "legacy": self.legacy.rand}
         steps["noise"] = lambda: torch.rand(1, generator=self.noise)
         while self.state.round < self.rounds:
             await self.safe_point()
@@ -255,7 +258,7 @@ def optimize(uses, rounds=2, **options):
     return run(rc.RoleSpec(Optimizing, {"uses": uses, "rounds": rounds}, {"pair": pair}), seed=1, **options)
 
 
-@pytest.mark.parametrize("uses", ["adam", "schedule", "draws", "noise", "sgd", "saved"])
+@pytest.mark.parametrize("uses", ["adam", "schedule", "draws", "noise", "plain", "legacy", "sgd", "saved"])
 def test_an_optimizer_or_generator_in_an_attribute_is_reported_if_it_has_state(uses, tmp_path, caplog):
     optimize(uses, checkpoints=tmp_path)
     found = [message.split()[4] for message in caplog.messages if "changes its attribute" in message]

@@ -54,7 +54,7 @@ def replace_roles(app: App, roles: str, role: Any, options: dict[str, Any], chos
     def change(whole: App, id: RoleId, old: RoleSpec) -> RoleSpec:
         spec = _changed(whole, id, old, role, options)
         checked_alone(whole, id, spec if app.is_expanded else final_role(app, id, spec, "replace"), "replace")
-        _warn_of_split_options(app, whole, id, old, spec)
+        _warn_of_split_options(app, id, _load_class(whole, id, role), old, spec)
         if role is not None:
             _warn_of_lost_behavior(whole, id, spec)
             _warn_of_unused_defaults(
@@ -67,17 +67,18 @@ def replace_roles(app: App, roles: str, role: Any, options: dict[str, Any], chos
     return with_fields(result, parameters={name: value for name, value in app.parameters.items() if name not in unused})
 
 
-def _warn_of_split_options(app: App, whole: App, id: RoleId, old: RoleSpec, new: RoleSpec) -> None:
-    """Warn of a new value for an option that only repeats another role's; a class lists those in `_repeats`."""
-    class_ = importing.load(new.class_, f"replace {id}", whole.import_from)
-    for name in getattr(class_, "_repeats", ()):
+def _warn_of_split_options(app: App, id: RoleId, class_: Any, old: RoleSpec, new: RoleSpec) -> None:
+    """Warn of a new value for an option that only tells a role what another one applies."""
+    for name in getattr(class_, "_mirrored_options", ()):
         shared, value = old.options.get(name), new.options.get(name)
         if not (isinstance(shared, str) and isinstance(value, Real)) or value == app.parameters.get(name):
             continue
         others = (key for specs in app.roles.values() for key in specs if specs[key].options.get(name) == shared)
         if other := next((key for key in others if key != id.name), None):
-            text = "%s: %s=%s does not change that of the %s, which applies it. Give the builder %s=."
-            logger.warning(text, id, name, value, other, name)
+            cure = f"Change that first, or give the builder {name}="
+            logger.warning(
+                "%s: %s=%s does not change that of the %s, which applies it. %s.", id, name, value, other, cure
+            )
 
 
 def _warn_of_unused_defaults(whole: App, id: RoleId, spec: RoleSpec, chosen: Collection[str]) -> None:
@@ -155,11 +156,16 @@ def _referenced(app: App) -> set[str]:
     return {name.partition(".")[0] for name in find_references(tree_of(app))}
 
 
+def _load_class(whole: App, id: RoleId, role: Any) -> Any:
+    """Return the class that `role` gives, or else the present one."""
+    given = whole.roles[id.home][id.name] if role is None else role
+    return importing.load(given.class_ if isinstance(given, RoleSpec) else given, f"replace {id}", whole.import_from)
+
+
 def _changed(whole: App, id: RoleId, old: RoleSpec, role: Any, options: dict[str, Any]) -> RoleSpec:
     """Return a role as it is written, with another class or other options; `id` is one that it stands for."""
     new = role if isinstance(role, RoleSpec) else RoleSpec(old.class_ if role is None else role)
-    class_ = whole.roles[id.home][id.name].class_ if role is None else new.class_
-    found = importing.load(class_, f"replace {id}", whole.import_from)
+    found = _load_class(whole, id, role)
     extensions = list(dict.fromkeys([*old.extensions, *new.extensions]))
     kept, elements, filled = old.options, old.elements, dict[str, Any]()
     if isinstance(found, type) and issubclass(found, Role):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import random
 import sys
 from collections import deque
 from collections.abc import Container, Iterable, Mapping
@@ -50,8 +51,10 @@ def _mark(value: Any, depth: int, ignored: Container[int]) -> object:
     if isinstance(value, dict | list | tuple | set | deque):
         items = islice(dict.values(value) if isinstance(value, dict) else value, _ITEMS if depth else 0)
         return len(value), [_mark(item, depth - 1, ignored) for item in items]
-    if type(value) is np.random.Generator:
-        return repr(value.bit_generator.state)
+    if isinstance(value, np.random.Generator | np.random.RandomState):
+        return repr(value.bit_generator.state if isinstance(value, np.random.Generator) else value.get_state())
+    if isinstance(value, random.Random):
+        return value.getstate()
     if type(value).__module__ == "numpy" and value.dtype.kind in "biuf":
         return value.flat[:_ITEMS].tobytes()
     torch = sys.modules.get("torch")

@@ -111,7 +111,8 @@ def added_later(declared: Option) -> Any:
     """Return the declaration of an option that a class has gained after its release.
 
     Subclasses may use its name for an attribute of their own. So the class reads the value from `_given_NAME`, and a
-    plain attribute of a subclass is neither replaced nor taken for a default. A new declaration is.
+    plain attribute of a subclass is neither replaced nor taken for a default. A subclass that declares the option again
+    changes its default.
     """
     return msgspec.structs.replace(declared, is_late=True)
 

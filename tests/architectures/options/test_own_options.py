@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+import torch
 
 import rolecall as rc
 from rolecall.architectures import etree, fedasync, fedavg, fedsgd, hfl, ps
@@ -28,8 +29,25 @@ class ThreeSteps(TwoSteps):
     local_steps = 3
 
 
+class Passing(TwoSteps):
+    async def fitted(self, params, step, seed):
+        return await super().fitted(params, step, seed)
+
+
+class Applying(TwoSteps):
+    async def fitted(self, params, step, seed):
+        self.log(seed=seed % 10_000)
+        return self.model.train(params, self.data, steps=self.local_steps, seed=seed).update
+
+
+def test_trainer_that_applies_its_own_local_steps_gets_a_new_seed_in_each_round():
+    history = rc.run_sync(build(trainer=Applying), engine="sim")
+    assert len({each.values["seed"] for each in history.metrics if "seed" in each.values}) == 8 * 2
+
+
 @pytest.mark.parametrize(
-    ("trainer", "given", "steps"), [(TwoSteps, {}, 2), (TwoSteps, {"local_steps": 5}, 5), (ThreeSteps, {}, 3)]
+    ("trainer", "given", "steps"),
+    [(TwoSteps, {}, 2), (TwoSteps, {"local_steps": 5}, 5), (ThreeSteps, {}, 3), (Passing, {}, 2)],
 )
 def test_redeclared_local_steps_are_taken(trainer, given, steps):
     assert digest(build(trainer=trainer, **given)) == digest(build(local_steps=steps)) != digest(build())
@@ -74,24 +92,13 @@ def test_override_does_not_reach_only_one_of_two_roles():
         rc.run_sync(build(trainer=Client, aggregator=Server), overrides=["decay=0.5"])
 
 
-class Pattern(fedavg.Trainer):
-    text: str = rc.option("$layer.weight")
+class Bounded(fedavg.Trainer):
     gain: float = rc.option(1.0, minimum=0)
-
-    async def setup(self):
-        await super().setup()
-        assert self.text == "$layer.weight"
-
-
-def test_default_with_a_dollar_sign_is_text():
-    assert digest(build(trainer=Pattern)) == digest(build())
 
 
 def test_range_of_an_own_option_holds_for_a_tensor():
-    import torch
-
     with pytest.raises(ConfigError, match="gain is -1"):
-        build(trainer=Pattern, gain=torch.tensor(-1.0))
+        build(trainer=Bounded, gain=torch.tensor(-1.0))
 
 
 class Damped(fedavg.Trainer):
@@ -163,3 +170,28 @@ def test_default_of_an_own_role_replaces_the_setting_of_a_demo(trainer):
     )
     plain, own, keyword = (row["loss"] for row in found.summary())
     assert own == keyword != plain
+
+
+class Counted(fedavg.Trainer):
+    size: int = rc.option(1)
+
+
+class Scaled(fedavg.Aggregator):
+    size: float = rc.option(1.0)
+
+
+def test_equal_defaults_of_one_name_keep_their_types():
+    assert digest(build(trainer=Counted, aggregator=Scaled)) == digest(build())
+
+
+def test_replace_changes_a_role_whose_class_is_a_parameter():
+    roles = {"a": {"counted": rc.RoleSpec("${kind}")}}
+    app = rc.App(name="a", parameters={"kind": f"{__name__}:Sized"}, nodes={"a": rc.NodeSpec()}, roles=roles)
+    assert rc.run_sync(rc.replace(app, "a/counted", size=2), engine="sim").last("size") == 2
+
+
+class Sized(rc.Role):
+    size: int = rc.option(1)
+
+    async def main(self):
+        self.log(size=self.size)

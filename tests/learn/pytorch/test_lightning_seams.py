@@ -115,6 +115,31 @@ def test_optimizer_that_never_steps_in_short_rounds_gets_a_warning(steps, caplog
     assert ("optimizer 2 of 2 made no step" in caplog.text) == (steps == 1)
 
 
+class Wrapping(torch.optim.Optimizer):
+    """Calls no constructor of its base, as many implementations of Lookahead do."""
+
+    def __init__(self, inner):
+        self.inner, self.defaults, self.state, self.param_groups = (
+            inner,
+            inner.defaults,
+            inner.state,
+            inner.param_groups,
+        )
+
+    def step(self, closure=None):
+        return self.inner.step(closure)
+
+
+class Wrapped(Net):
+    def configure_optimizers(self):
+        return Wrapping(super().configure_optimizers())
+
+
+def test_optimizer_that_wraps_another_is_not_taken_for_idle(caplog):
+    run(fedavg, Wrapped(automatic=False), local_steps=1)
+    assert "made no step" not in caplog.text
+
+
 @pytest.mark.parametrize("option", [{"clip_norm": 1.0}, {"accumulate": 2}], ids=str)
 def test_options_that_manual_optimization_lacks_are_named(option):
     with pytest.raises((rc.errors.ConfigError, ApplicationFailed), match=f"{next(iter(option))}=.*optimizes manually"):

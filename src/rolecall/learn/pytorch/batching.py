@@ -322,7 +322,7 @@ class Batching:
         try:
             return attempt(2)  # more may need several times the memory of the user's batches
         except Exception:
-            for count in (8, 1, resolve_batch_size(data, None)):
+            for count in (1, 8, resolve_batch_size(data, None)):
                 with suppress(Exception):
                     return attempt(count)
             raise

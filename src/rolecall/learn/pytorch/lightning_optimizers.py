@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from torch.optim import Optimizer
-
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.combined_optimizer import make_combined
+from rolecall.learn.pytorch.frozen_weights import compute_checksums
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed
 from rolecall.learn.pytorch.schedules import ResumedSchedule
 
@@ -53,7 +52,7 @@ class Optimization:
         self._has_rate = False
         self._first_rates: list[tuple[dict[str, Any], float]] = []
         self._trained_at_start: set[int] = set()
-        self._idle: dict[Optimizer, int] = {}
+        self._first_sums: list[list[int]] = []
         vars(module)["configure_optimizers"] = self._configure
 
     def _configure(self) -> Any:
@@ -83,9 +82,7 @@ class Optimization:
             warn_once(f"{self._name}.configure_optimizers sets the learning rate, not the architecture's lr. {cure}.")
         self._trained_at_start = _find_trained(trainer)
         if self._by_steps and not self._module.automatic_optimization:
-            self._idle = {each: at for at, each in enumerate(trainer.optimizers, 1) if isinstance(each, Optimizer)}
-            for each in self._idle:
-                each.register_step_post_hook(self._note_step)
+            self._first_sums = _sum_trained(trainer)
         configs = trainer.lr_scheduler_configs
         self._has_scheduler = bool(configs)
         for config in configs:
@@ -149,16 +146,16 @@ class Optimization:
         if round > 1:
             warn_once(f"{problem}. {cure}.")
 
-    def _note_step(self, optimizer: Optimizer, *_: Any) -> None:
-        self._idle.pop(optimizer, None)
-
     def report_idle(self) -> None:
-        """After a round of a few steps, warn of an optimizer that has made none."""
-        if self._idle:
-            which = f"{min(self._idle.values())} of {len(self._module.trainer.optimizers)}"
-            cause = "`batch_idx` and `global_step` restart in each round"
+        """After a round of a few manual steps, warn of an optimizer whose parameters are unchanged."""
+        last = _sum_trained(self._module.trainer) if self._first_sums else []
+        idle = [
+            at for at, (before, now) in enumerate(zip(self._first_sums, last, strict=False), 1) if before == now != []
+        ]
+        if idle and all(rate for _, rate in self._first_rates):
+            problem = f"{self._name}'s optimizer {idle[0]} of {len(last)} made no step in a round"
             cure = "If they decide when it steps, raise local_steps"
-            warn_once(f"{self._name}'s optimizer {which} made no step in a round. {cause}. {cure}.")
+            warn_once(f"{problem}. `batch_idx` and `global_step` restart in each round. {cure}.")
 
     def report_finetuning(self, callback: str, epochs: int) -> None:
         """After a round, warn if the finetuning callback has had no effect, which it then has in no round."""
@@ -173,6 +170,12 @@ class Optimization:
         for each in self._resumed:
             state |= each.state()
         return state
+
+
+def _sum_trained(trainer: Any) -> list[list[int]]:
+    """Return for each optimizer the checksums of its parameters that are not frozen."""
+    held = ((value for group in each.param_groups for value in group["params"]) for each in trainer.optimizers)
+    return [compute_checksums(value for value in values if value.requires_grad) for values in held]
 
 
 def _find_trained(trainer: Any) -> set[int]:

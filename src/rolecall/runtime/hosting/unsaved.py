@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Iterator
-from itertools import islice
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -18,7 +17,7 @@ from rolecall.core.declarations import declarations
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role, State
-from rolecall.runtime.hosting.contents import content_methods, is_module
+from rolecall.runtime.hosting.contents import find_parts, is_module
 
 
 def mark_unsaved(role: Role) -> Marks | None:
@@ -30,23 +29,14 @@ def mark_unsaved(role: Role) -> Marks | None:
 
 
 def _list_saved(role: Role) -> set[int]:
-    """Return the ids of what snapshots hold: elements and their items, the state's fields, and modules' tensors."""
+    """Return the ids of what snapshots hold: elements and their parts, the state's fields, and modules' tensors."""
     declared = declarations(type(role))
     state = None if declared.state is None else vars(role).get(declared.state.name)
-    saved = [*map(vars(role).get, declared.elements)]
-    saved += [item for element in saved for item in islice(_list_items(element), 64)]
+    saved: list[Any] = [*map(vars(role).get, declared.elements)]
+    saved += [part for element in saved for part in find_parts("", element).values()]
     saved += astuple(state) if isinstance(state, Struct) else ()
     tensors = [each for part in saved if is_module(part) for each in (*part.parameters(), *part.buffers())]
     return set(map(id, (*saved, *tensors)))
-
-
-def _list_items(element: Any) -> Iterable[Any]:
-    """Return what a container or a plain object holds; the attributes of a module are not saved."""
-    if isinstance(element, list | tuple):
-        return element
-    if is_module(element) or content_methods(element):
-        return ()
-    return dict.values(element) if isinstance(element, dict) else getattr(element, "__dict__", {}).values()
 
 
 def warn_of_unsaved(role: Role, before: Marks | None) -> None:

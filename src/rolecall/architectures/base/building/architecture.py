@@ -231,7 +231,8 @@ class Build:
         for name in (name for name in others if name not in last):
             self._refuse(name, others[name], last)
         # Roles with different defaults for one name cannot share a parameter.
-        apart = {name for values in own.values() for name in values if not _is_same(values[name], last[name])}
+        pairs = [(name, value, last[name]) for values in own.values() for name, value in values.items()]
+        apart = {name for name, value, other in pairs if type(value) is not type(other) or not _is_same(value, other)}
         self.own_options = {
             kind: self.parameters.refer(**{name: value for name, value in values.items() if name not in apart})
             for kind, values in own.items()
@@ -331,8 +332,7 @@ class Build:
         configured = self._get_configured(kind)
         values: dict[str, Any] = {}
         extensions = given.extensions if isinstance(given := self.given[kind], rc.RoleSpec) else ()
-        class_ = self.role_class(kind)
-        class_ = combined(class_, tuple(map(role_class, extensions))) if issubclass(class_, rc.Role) else class_
+        class_ = combined(self.role_class(kind), tuple(map(role_class, extensions)))
         for name, each in constructor_options(class_).items():
             if name in packaged or name in self.defaults:
                 continue
@@ -342,7 +342,7 @@ class Build:
                 each.check(self.name, name, python_number(others[name]))
                 values[name] = others[name]
             elif each.owner is not None and each.default is not REQUIRED and name not in configured:
-                values[name] = each.default.replace("$", "$$") if type(each.default) is str else each.default
+                values[name] = each.default
         return values
 
     def _refuse(self, name: str, value: Any, own: Collection[str]) -> None:

@@ -87,7 +87,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
     training = rc.State(PushWorkerState)
     activate_on_call: ClassVar[bool] = True
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_client",)
-    _repeats = ("lr",)  # if the server has one
+    _mirrored_options = ("lr",)  # if the server has one
 
     pushes: Pushed = rc.option("gradient", "what a job returns", choices=get_args(Pushed))
     epochs: int = options.EPOCHS

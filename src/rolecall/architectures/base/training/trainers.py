@@ -20,7 +20,7 @@ from rolecall.architectures.base.training.local import compute_gradient, count_s
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.caching import cache_in_class
-from rolecall.core.options import added_later, constructor_options
+from rolecall.core.options import added_later, constructor_options, declared_options
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import numbers, unwrap_numbers
@@ -187,6 +187,8 @@ class Trainer(Learner, LocalTester):
     _extra_samples = 0
     """The samples of this round that have trained a model which stays on the client."""
     _given_local_steps: int | None = None
+    _may_apply_steps = False
+    """Whether a user's class declares `local_steps`; its own `fitted` then needs a new seed in each round."""
 
     epochs: int = options.EPOCHS
     batch_size: int = options.BATCH_SIZE
@@ -197,6 +199,9 @@ class Trainer(Learner, LocalTester):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._require_one_length(self.epochs)
+        if self._given_local_steps is not None:
+            declared = declared_options(type(self)).get("local_steps")
+            self._may_apply_steps = declared is not None and not is_packaged(declared.owner)
 
     def _list_model_needs(self) -> list[ModelNeed]:
         return list_training_needs(self._given_local_steps, self.mu)
@@ -217,7 +222,8 @@ class Trainer(Learner, LocalTester):
         began_s, samples = anyio.current_time(), step.epochs * len(self.data)
         with self.busy():
             self.round, self._samples_read, self._extra_samples = round, None, 0
-            seed = self.seed("fit", round) if self._given_local_steps is None else self.seed("batches")
+            is_new = self._given_local_steps is None or self._may_apply_steps
+            seed = self.seed("fit", round) if is_new else self.seed("batches")
             update = unwrap_numbers(await self.fitted(params, self._complete_step(step), seed=seed))
         if self._given_local_steps is not None and self._samples_read is None:
             self._require_own_local_steps()
@@ -253,6 +259,8 @@ class Trainer(Learner, LocalTester):
     ) -> learn.Trained:
         self._require_one_length(step.epochs)
         count = self._given_local_steps
+        if self._may_apply_steps and seed == self.seed("fit", self.round):
+            seed = self.seed("batches")
         found = await train_locally(
             self,
             model,
@@ -294,7 +302,7 @@ class GradientTrainer(Worker, ReleasingClient):
     computed = rc.Topic(learn.Gradient)
     transform_stages: ClassVar[tuple[Stage, ...]] = ("on_client",)
     activate_on_call: ClassVar[bool] = True
-    _repeats = ("lr",)
+    _mirrored_options = ("lr",)
 
     batch_size: int | None = options.BATCH_SIZE
     lr: learn.LearningRate = options.LR
