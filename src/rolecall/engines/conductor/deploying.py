@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -261,10 +262,11 @@ class Deployer:
         roles = list(roles)
         saved = self._snapshots.take_for_restart(roles)
         checkpoints = self._run.checkpoints
-        others = [role for role in roles if not self._snapshots.is_current(role)]
-        if others and checkpoints is not None and node in self._run.lost_nodes:
+        rounds = {role: self._snapshots.count_checkpointed(role) for role in roles}
+        if checkpoints is not None and node in self._run.lost_nodes and any(map(math.isfinite, rounds.values())):
             last = await anyio.to_thread.run_sync(checkpoints.last)
-            if last is not None and (found := {role: last.roles[role] for role in others if role in last.roles}):
+            newer = () if last is None else (role for role in roles if rounds[role] < last.round)
+            if last is not None and (found := {role: last.roles[role] for role in newer if role in last.roles}):
                 self._run.log("warning", node, f"it returns with its state in the checkpoint after round {last.round}")
                 saved |= found
         if saved:

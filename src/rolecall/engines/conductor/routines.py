@@ -192,6 +192,7 @@ class Routines:
         for role in roles if mains else ():
             is_at_safe_point = self.snapshots.get_saved_round(f"{role}.main") is not None
             self._run.repeats.restart(role, (), [role], is_at_safe_point=is_at_safe_point)
+        self.snapshots.warn_of_restart(role for role in roles if role in self.supervisor.outages)
         self.supervisor.note_return(node, roles)
         await self._members.agent(node).start_mains(mains)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Collection, Iterable
 from functools import cached_property, partial
 from typing import Final
@@ -10,7 +11,7 @@ from typing import Final
 import anyio
 
 from rolecall.app.structure import Relationships, calls
-from rolecall.core.declarations import declarations
+from rolecall.core.declarations import declarations, is_packaged_class
 from rolecall.core.errors import RoleLost, list_some
 from rolecall.core.ids import RoleId, matches
 from rolecall.engines.conductor.checkpointer import Checkpointer
@@ -56,6 +57,8 @@ class SnapshotKeeper:
         self._covered_by: dict[str, set[RoleId]] = {}
         """For each routine, the roles that are saved at its safe points."""
         self._covered: set[RoleId] = set()
+        self._periodic: dict[RoleId, int] = {}
+        """For the roles whose last snapshot is a periodic one, the round of the checkpoint before it."""
         self._has_driven = False
         """Whether a start call has had snapshots taken; these cover the nodes that were dormant then, too."""
         self._had_mains = False
@@ -69,9 +72,11 @@ class SnapshotKeeper:
         """Drop the snapshots, which the engine's reference cycles would keep after the run."""
         self._saved, self._resumed = {}, {}
 
-    def is_current(self, role: RoleId) -> bool:
-        """Return whether a snapshot of a role has been taken in this run."""
-        return role in self._saved
+    def count_checkpointed(self, role: RoleId) -> float:
+        """Return the round of the last checkpoint that is no newer than the snapshot of a role in this run, or -1."""
+        if role not in self._saved:
+            return -1
+        return self._periodic.get(role, math.inf)
 
     def get_saved_round(self, routine: str) -> int | None:
         """Return the rounds of the run before the snapshot of a routine; None if it has none."""
@@ -139,6 +144,8 @@ class SnapshotKeeper:
             own |= _result_of(task)
         own = {each: saved for each, saved in own.items() if each == role or each not in unsettled}
         self._saved |= own
+        for each in own:
+            self._periodic.pop(each, None)
         if self._checkpointer is not None and is_start_call:
             self._checkpointer.restart_snapshots |= {each: saved for each, saved in own.items() if saved}
         self._behind.update(each for other in driven for each in self._places.roles.get(other, ()))
@@ -228,7 +235,9 @@ class SnapshotKeeper:
                 task.cancel()
 
     def _keep_uncovered(self, task: asyncio.Task[_Saved | None]) -> None:
-        self._saved |= {role: saved for role, saved in _result_of(task).items() if not self._is_covered(role)}
+        found = {role: saved for role, saved in _result_of(task).items() if not self._is_covered(role)}
+        self._saved |= found
+        self._periodic |= dict.fromkeys(found, 0 if self._checkpointer is None else self._checkpointer.round)
 
     def _is_resumable(self, role: str, channel: str) -> bool:
         hosting = self._run.roles.get(RoleId(role))
@@ -312,6 +321,20 @@ class SnapshotKeeper:
         self._run.repeats.restart(role, followers, rewound, is_at_safe_point=routine in self._rounds)
         if self._checkpointer is not None:
             await self._checkpointer.continue_counting(node, routine, self._rounds.get(routine))
+
+    def warn_of_restart(self, roles: Iterable[RoleId]) -> None:
+        """Warn of a user's roles with state that main routines drive, since they are not restored to one round."""
+        mains, running = self._places.mains, [each for there in self._places.roles.values() for each in there]
+        for role in (role for role in roles if role in self._run.roles and mains and not self._calls):
+            related = self._list_related(role, running) if role in mains else [role]
+            left = [each for each in related if each not in self._covered and self._has_own_state(each)]
+            why = "main routines roll back no other role. Drive them from a resumable task that `start` names"
+            self._warn_of_rollback(role, left, why)
+
+    def _has_own_state(self, role: RoleId) -> bool:
+        if role not in self._run.roles or is_packaged_class(found := self._run.roles[role].role_class):
+            return False
+        return declarations(found).state is not None or bool(declarations(found).elements.keys() - {"data"})
 
     def _warn_of_rollback(self, role: RoleId, left: Collection[RoleId], why: str) -> None:
         if left:

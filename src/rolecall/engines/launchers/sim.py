@@ -311,7 +311,8 @@ class WorldEngine(LocalEngine):
 
     def _time_out(self, node: str) -> None:
         if self.world.node(node).alive:
-            roles = self._conductor.places.roles.get(node, ())
+            places = self._conductor.places
+            roles = [*places.roles.get(node, ()), *(role for role in self._run.recovering if places.home(role) == node)]
             self._lose_silent(node, is_ended=any(map(self._run.policies.restarts, roles)))
             if not self.world.node(node).alive:
                 self._ended.add(node)
