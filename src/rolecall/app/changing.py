@@ -6,6 +6,7 @@ import inspect
 import logging
 from collections.abc import Callable, Collection
 from numbers import Real
+from types import FunctionType, NoneType
 from typing import Any
 
 from msgspec import structs
@@ -71,14 +72,14 @@ def _warn_of_split_options(app: App, id: RoleId, class_: Any, old: RoleSpec, new
     """Warn of a new value for an option that only tells a role what another one applies."""
     for name in getattr(class_, "_mirrored_options", ()):
         shared, value = old.options.get(name), new.options.get(name)
-        if not (isinstance(shared, str) and isinstance(value, Real)) or value == app.parameters.get(name):
+        if shared is None or value in (shared, app.parameters.get(name)):
             continue
         others = (key for specs in app.roles.values() for key in specs if specs[key].options.get(name) == shared)
         if other := next((key for key in others if key != id.name), None):
-            cure = f"Change that first, or give the builder {name}="
-            logger.warning(
-                "%s: %s=%s does not change that of the %s, which applies it. %s.", id, name, value, other, cure
+            problem = (
+                f"{name}={getattr(value, '__name__', value)} does not change that of the {other}, which applies it"
             )
+            logger.warning("%s: %s. Change that first, or give the builder %s=.", id, problem, name)
 
 
 def _warn_of_unused_defaults(whole: App, id: RoleId, spec: RoleSpec, chosen: Collection[str]) -> None:
@@ -86,9 +87,14 @@ def _warn_of_unused_defaults(whole: App, id: RoleId, spec: RoleSpec, chosen: Col
     old = whole.roles[id.home][id.name]
     for each in (each for each in (spec.class_, *spec.extensions) if each not in (old.class_, *old.extensions)):
         new = importing.load(each, f"replace {id}", whole.import_from)
-        for name, default in (read_init_defaults(new) | list_own_defaults(new)).items():
-            kept = None if name in chosen else old.options.get(name)
-            if isinstance(default, Real | str) and isinstance(kept, Real | str) and kept != default:
+        declared = list_own_defaults(new)
+        for name, default in (read_init_defaults(new) | declared).items():
+            if name in chosen or name not in old.options:
+                continue
+            kept = old.options[name]
+            # In a constructor, None often stands for "as given".
+            kinds = (Real, str, NoneType, FunctionType) if name in declared else (Real, str)
+            if isinstance(default, kinds) and isinstance(kept, kinds) and kept != default:
                 cure = f"To choose, give {name}= in the call that names the class"
                 warn_once(f"{new.__name__} gets {name}={kept!r} instead of its default, {default!r}. {cure}.")
 

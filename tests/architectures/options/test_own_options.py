@@ -7,10 +7,10 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import etree, fedasync, fedavg, fedsgd, hfl, ps
+from rolecall.architectures import allreduce, etree, fedasync, fedavg, fedsgd, hfl, ps
 from rolecall.architectures.base import GradientTrainer, RandomSelector
 from rolecall.core.errors import ConfigError
-from rolecall.learn import LogisticRegression
+from rolecall.learn import LogisticRegression, Median
 
 
 def build(module=fedavg, **options):
@@ -195,3 +195,51 @@ class Sized(rc.Role):
 
     async def main(self):
         self.log(size=self.size)
+
+
+def decay(round):
+    return 0.3 / round
+
+
+@pytest.mark.parametrize(
+    ("module", "built", "roles", "changed"),
+    [
+        (ps, {}, "*/trainer", {"lr": decay}),
+        (fedsgd, {"lr": decay}, "*/trainer", {"lr": 0.01}),
+        (ps, {}, "*/trainer", {"lr": {"$cycle": [0.1, 0.2]}}),
+        (allreduce, {}, "*/worker", {"rounds": 6}),
+    ],
+)
+def test_value_that_another_role_applies_gets_a_warning(module, built, roles, changed, caplog):
+    rc.replace(build(module, **built), roles, **changed)
+    assert caplog.text.count("which applies it") == 1
+
+
+@pytest.mark.parametrize("option", [{"epochs": 3}, {"local_steps": 5}, {"mu": 0.5}], ids=str)
+def test_worker_that_pushes_gradients_warns_of_options_for_local_training(option, caplog):
+    assert digest(rc.replace(build(ps), "*/trainer", **option)) == digest(build(ps))
+    assert caplog.text.count(f"{next(iter(option))}= has no effect") == 1
+
+
+class Decaying(fedavg.Trainer):
+    lr = rc.option(decay)
+
+
+class Hasty(fedavg.Coordinator):
+    deadline_s = 100.0
+
+
+@pytest.mark.parametrize(("kind", "role"), [("trainer", Decaying), ("coordinator", Hasty)])
+def test_replace_warns_of_a_default_that_it_does_not_take(kind, role, caplog):
+    build(**{kind: role})
+    assert not caplog.messages
+    rc.replace(build(), f"*/{kind}", role)
+    assert "instead of its default" in caplog.text
+
+
+class Robust(fedavg.Aggregator):
+    rule = Median()
+
+
+def test_rule_as_an_attribute_of_the_class():
+    assert digest(build(aggregator=Robust)) == digest(build(rule="median"))

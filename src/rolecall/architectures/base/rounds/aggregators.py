@@ -161,7 +161,7 @@ class UpdateAggregator(_Combiner):
 
     def _streamed_rule(self) -> learn.WeightedMean | None:
         """Return the rule if updates may be averaged one at a time before they are merged, else None."""
-        is_mean = type(vars(self)["rule"]) is learn.WeightedMean  # this does not count as reading it
+        is_mean = type(vars(self).get("rule")) is learn.WeightedMean  # this does not count as reading it
         return cast(learn.WeightedMean, self.rule) if is_mean and not find_needs(self) else None
 
 

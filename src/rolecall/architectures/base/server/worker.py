@@ -28,6 +28,7 @@ from rolecall.architectures.base.training.local import (
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.trainers import LocalTester, Worker
 from rolecall.architectures.base.transforming import has_transforms, transform_change
+from rolecall.core import notices
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import unwrap_numbers
 from rolecall.learn.model import resolve_batch_size
@@ -133,6 +134,9 @@ class PushWorker(Worker, LocalTester, ServerLink):
             reason = "to skip a worker, use `may_start` instead of 0" if 0 in lengths else "it pushes one gradient"
             warn_once(self, None, "`epochs` and `local_steps` of its job have no effect: %s.", reason)
         if self.pushes == "gradient":
+            given = {"epochs": self.epochs != 1, "local_steps": self.local_steps not in (None, 1), "mu": self.mu}
+            if (name := next(filter(given.get, given), None)) and type(self).compute_push is PushWorker.compute_push:
+                notices.warn_once(f"{name}= has no effect, since the workers push gradients. Use fedbuff.")
             began_s = anyio.current_time()
             gradient = await self.compute_gradient(params, job, job.clock)
             await self.report(job.round, gradient.samples, gradient.loss, began_s)
