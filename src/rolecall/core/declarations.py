@@ -160,6 +160,12 @@ def is_packaged_class(role_class: type[Role]) -> bool:
     return all(is_packaged(base) for base in role_class.__mro__ if issubclass(base, Role))
 
 
+def declares_own_state(role_class: type[Role]) -> bool:
+    """Return whether a class of the user's declares a state or an element for a role."""
+    own = (base for base in role_class.__mro__ if not is_packaged(base))
+    return any(isinstance(member, State | Element) for base in own for member in vars(base).values())
+
+
 def name_without_extensions(cls: type) -> str:
     """Return the name of a class, or of the base of one that `combined` has made."""
     return cls.__name__.partition("+")[0]

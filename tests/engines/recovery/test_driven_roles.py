@@ -55,12 +55,12 @@ def make_app(driver=Driver, stage=Stage, network=None, **options):
 def simulate(tmp_path, monkeypatch):
     """Return a function that runs with a fault, and returns the history and the warnings."""
 
-    def run(app, fault, every=None):
+    def run(app, fault, every=None, policy="rerun"):
         def make_state(deployed, *args, **options):
             return RunState(deployed, *args, **options, checkpoints=checkpoints_for(deployed, tmp_path, every, None))
 
         async def main():
-            async with rc.simulation(app, on_failure="rerun", observers=[records.append]) as sim:
+            async with rc.simulation(app, on_failure=policy, observers=[records.append]) as sim:
                 fault(sim)
                 return await sim.finished()
 
@@ -73,8 +73,9 @@ def simulate(tmp_path, monkeypatch):
     return run
 
 
-def test_restart_takes_a_checkpoint_that_is_newer_than_the_periodic_snapshot(simulate):
-    history, warnings = simulate(make_app(), lambda sim: sim.at(15.5).crash("a"), every=1)
+@pytest.mark.parametrize("policy", ["rerun", "reassign"])
+def test_restart_takes_a_checkpoint_that_is_newer_than_the_periodic_snapshot(policy, simulate):
+    history, warnings = simulate(make_app(), lambda sim: sim.at(15.5).crash("a"), every=1, policy=policy)
     assert [total for _, total in history.curve("total")] == [*range(1, 10)]
     assert "in the checkpoint after round 7" in warnings
 
@@ -83,6 +84,22 @@ def test_restart_takes_a_periodic_snapshot_that_is_newer_than_the_checkpoint(sim
     history, warnings = simulate(make_app(), lambda sim: sim.at(11.1).crash("a"), every=4)
     assert [total for _, total in history.curve("total")] == [*range(1, 10)]
     assert "in the checkpoint" not in warnings
+
+
+class Tolerant(Driver):
+    async def main(self):
+        while self.state.n < 50:
+            await self.safe_point()
+            await anyio.sleep(0.26)
+            self.state.n += 1
+            for total in (await self.stages.within(quorum=0).call(Stage.step)).values():
+                self.log(round=self.state.n, total=total)
+
+
+def test_restart_keeps_its_snapshot_if_the_checkpoint_was_taken_without_the_role(simulate):
+    history, _ = simulate(make_app(Tolerant), lambda sim: sim.at(10.1).crash("a"), every=20)
+    totals = [total for _, total in history.curve("total")]
+    assert totals == [*range(1, len(totals) + 1)] and 40 < len(totals) < 50
 
 
 @pytest.mark.parametrize("node", ["a", "server"])

@@ -6,12 +6,13 @@ import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable
 from functools import cached_property, partial
+from itertools import chain
 from typing import Final
 
 import anyio
 
 from rolecall.app.structure import Relationships, calls
-from rolecall.core.declarations import declarations, is_packaged_class
+from rolecall.core.declarations import declarations, declares_own_state
 from rolecall.core.errors import RoleLost, list_some
 from rolecall.core.ids import RoleId, matches
 from rolecall.engines.conductor.checkpointer import Checkpointer
@@ -324,17 +325,14 @@ class SnapshotKeeper:
 
     def warn_of_restart(self, roles: Iterable[RoleId]) -> None:
         """Warn of a user's roles with state that main routines drive, since they are not restored to one round."""
-        mains, running = self._places.mains, [each for there in self._places.roles.values() for each in there]
-        for role in (role for role in roles if role in self._run.roles and mains and not self._calls):
-            related = self._list_related(role, running) if role in mains else [role]
-            left = [each for each in related if each not in self._covered and self._has_own_state(each)]
+        mains, known = self._places.mains, self._run.roles
+        if not mains or any(self._goes_on(call.call) for call in self._calls):
+            return
+        for role in filter(known.__contains__, roles):
+            related = self._list_related(role, chain(*self._places.roles.values())) if role in mains else [role]
+            left = [each for each in related if each in known and each not in self._covered]
             why = "main routines roll back no other role. Drive them from a resumable task that `start` names"
-            self._warn_of_rollback(role, left, why)
-
-    def _has_own_state(self, role: RoleId) -> bool:
-        if role not in self._run.roles or is_packaged_class(found := self._run.roles[role].role_class):
-            return False
-        return declarations(found).state is not None or bool(declarations(found).elements.keys() - {"data"})
+            self._warn_of_rollback(role, [each for each in left if declares_own_state(known[each].role_class)], why)
 
     def _warn_of_rollback(self, role: RoleId, left: Collection[RoleId], why: str) -> None:
         if left:

@@ -26,7 +26,7 @@ from rolecall.core.caching import clear_run_caches
 from rolecall.core.channels import service, task
 from rolecall.core.context import caller
 from rolecall.core.data_layout import DataLayout
-from rolecall.core.declarations import is_packaged_class
+from rolecall.core.declarations import declares_own_state
 from rolecall.core.disclosure import disclose
 from rolecall.core.errors import ConfigError, LifecycleError, NotEncodable, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
@@ -70,6 +70,7 @@ from rolecall.engines.node.transfers import TransferAgent, set_link_limits
 from rolecall.engines.placement.monitor import MonitoredNode
 from rolecall.runtime.hosting.activity import ActivityProbe
 from rolecall.runtime.hosting.context import NodeOptions, Target
+from rolecall.runtime.hosting.lifecycle import ABANDON_S
 from rolecall.runtime.hosting.pinning import is_pinned
 from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.hosting.state_copies import copy_state
@@ -649,11 +650,11 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
     @service(allow="manager", concurrent=True)
     async def roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:
         """Take living roles back to their snapshots; one without a snapshot becomes as it started."""
-        own = (each for each in self._roles if each.id in saved and not is_packaged_class(type(each.role)))
+        own = (each for each in self._roles if each.id in saved and declares_own_state(type(each.role)))
         ending = {each.id: calls for each in own if (calls := [c.released() for c in each.running if c.cancel_asked])}
         await self._roll_back(saved)
         if ending:  # the thread of a cancelled handler may still change an element
-            await asyncio.wait([call for calls in ending.values() for call in calls])
+            await asyncio.wait([call for calls in ending.values() for call in calls], timeout=ABANDON_S)
             await self._roll_back({role: saved[role] for role in ending})
 
     async def _roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:

@@ -17,6 +17,7 @@ from rolecall.architectures.base.encoding import EXACT, encode_trained, require_
 from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.links import Push as Push
+from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.architectures.base.training.local import (
     compute_gradient,
     copy_states,
@@ -135,7 +136,8 @@ class PushWorker(Worker, LocalTester, ServerLink):
             warn_once(self, None, "`epochs` and `local_steps` of its job have no effect: %s.", reason)
         if self.pushes == "gradient":
             given = {"epochs": self.epochs != 1, "local_steps": self.local_steps not in (None, 1), "mu": self.mu}
-            if (name := next(filter(given.get, given), None)) and type(self).compute_push is PushWorker.compute_push:
+            name = next(filter(given.get, given), None)
+            if name and not has_own_hook(type(self), "compute_push", "compute_gradient"):
                 notices.warn_once(f"{name}= has no effect, since the workers push gradients. Use fedbuff.")
             began_s = anyio.current_time()
             gradient = await self.compute_gradient(params, job, job.clock)
