@@ -160,6 +160,7 @@ def is_packaged_class(role_class: type[Role]) -> bool:
     return all(is_packaged(base) for base in role_class.__mro__ if issubclass(base, Role))
 
 
+@cache_in_class
 def declares_own_state(role_class: type[Role]) -> bool:
     """Return whether a class of the user's declares a state or an element for a role."""
     own = (base for base in role_class.__mro__ if not is_packaged(base))

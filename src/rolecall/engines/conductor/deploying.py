@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -23,8 +22,7 @@ from rolecall.engines.conductor.run_state import RunState, failure_of, not_deplo
 from rolecall.engines.conductor.snapshots import SnapshotKeeper
 from rolecall.engines.conductor.start_progress import StartProgress
 from rolecall.engines.node.agent import Agent
-from rolecall.engines.node.reports import HostedRole, TypedValue
-from rolecall.engines.recovery.checkpoint_file import Checkpoint
+from rolecall.engines.node.reports import HostedRole
 from rolecall.engines.recovery.migration import RolePlaces
 
 if TYPE_CHECKING:
@@ -264,17 +262,11 @@ class Deployer:
         saved = self._snapshots.take_for_restart(roles)
         checkpoints = self._run.checkpoints
         lost = (role for role in roles if node in self._run.lost_nodes or role.home in self._run.lost_nodes)
-        rounds = {role: self._snapshots.count_checkpointed(role) for role in lost}
-        if checkpoints is not None and any(map(math.isfinite, rounds.values())):
+        if checkpoints is not None and (others := [role for role in lost if self._snapshots.may_be_outdated(role)]):
             last = await anyio.to_thread.run_sync(checkpoints.last)
-            if last is not None and (found := _select_newer(last, rounds)):
+            is_outdated = self._snapshots.is_outdated_by
+            if last is not None and (found := {role: last.roles[role] for role in others if is_outdated(role, last)}):
                 self._run.log("warning", node, f"it returns with its state in the checkpoint after round {last.round}")
                 saved |= found
         if saved:
             await self._members.ask(node, Agent.restore_roles, saved)
-
-
-def _select_newer(last: Checkpoint, rounds: Mapping[RoleId, float]) -> dict[RoleId, TypedValue]:
-    """Return the states in a checkpoint that are newer than the snapshots; that of an absent role is an earlier one."""
-    newer = (role for role, round in rounds.items() if round < (0 if role in last.absent else last.round))
-    return {role: last.roles[role] for role in newer if role in last.roles}

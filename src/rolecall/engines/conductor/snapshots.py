@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Collection, Iterable
 from functools import cached_property, partial
 from itertools import chain
@@ -24,6 +23,7 @@ from rolecall.engines.conductor.run_state import RunState
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.node.restarting import RoutineTimes
+from rolecall.engines.recovery.checkpoint_file import Checkpoint
 from rolecall.engines.recovery.migration import RolePlaces
 
 WAIT_S: Final = 2.0
@@ -73,11 +73,14 @@ class SnapshotKeeper:
         """Drop the snapshots, which the engine's reference cycles would keep after the run."""
         self._saved, self._resumed = {}, {}
 
-    def count_checkpointed(self, role: RoleId) -> float:
-        """Return the round of the last checkpoint that is no newer than the snapshot of a role in this run, or -1."""
-        if role not in self._saved:
-            return -1
-        return self._periodic.get(role, math.inf)
+    def may_be_outdated(self, role: RoleId) -> bool:
+        """Return whether a role has no snapshot of this run, or only a periodic one."""
+        return role not in self._saved or role in self._periodic
+
+    def is_outdated_by(self, role: RoleId, checkpoint: Checkpoint) -> bool:
+        """Return whether a checkpoint has a later state of a role; that of an absent role is from an earlier one."""
+        is_later = role in self._periodic and self._periodic[role] < checkpoint.round and role not in checkpoint.absent
+        return role in checkpoint.roles and (is_later or role not in self._saved)
 
     def get_saved_round(self, routine: str) -> int | None:
         """Return the rounds of the run before the snapshot of a routine; None if it has none."""
@@ -328,11 +331,11 @@ class SnapshotKeeper:
         mains, known = self._places.mains, self._run.roles
         if not mains or any(self._goes_on(call.call) for call in self._calls):
             return
-        for role in filter(known.__contains__, roles):
-            related = self._list_related(role, chain(*self._places.roles.values())) if role in mains else [role]
-            left = [each for each in related if each in known and each not in self._covered]
-            why = "main routines roll back no other role. Drive them from a resumable task that `start` names"
-            self._warn_of_rollback(role, [each for each in left if declares_own_state(known[each].role_class)], why)
+        uncovered = (each for each in chain(*self._places.roles.values()) if each not in self._covered)
+        exposed = {each for each in uncovered if each in known and declares_own_state(known[each].role_class)}
+        why = "main routines roll back no other role. Drive them from a resumable task that `start` names"
+        for role in (role for role in roles if exposed and role in known):
+            self._warn_of_rollback(role, self._list_related(role, exposed) if role in mains else exposed & {role}, why)
 
     def _warn_of_rollback(self, role: RoleId, left: Collection[RoleId], why: str) -> None:
         if left:

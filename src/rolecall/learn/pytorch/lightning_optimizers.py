@@ -172,13 +172,16 @@ class Optimization:
         return state
 
 
+def _list_trained(optimizer: Any) -> list[Any]:
+    """Return the parameters of an optimizer that are not frozen."""
+    return [value for group in optimizer.param_groups for value in group["params"] if value.requires_grad]
+
+
 def _sum_trained(trainer: Any) -> list[list[int]]:
-    """Return for each optimizer the checksums of its parameters that are not frozen."""
-    held = ((value for group in each.param_groups for value in group["params"]) for each in trainer.optimizers)
-    return [compute_checksums(value for value in values if value.requires_grad) for values in held]
+    """Return for each optimizer the checksums of its trained parameters."""
+    return [compute_checksums(_list_trained(each)) for each in trainer.optimizers]
 
 
 def _find_trained(trainer: Any) -> set[int]:
     """Return the ids of the parameters that are in an optimizer and not frozen."""
-    groups = (group for optimizer in trainer.optimizers for group in optimizer.param_groups)
-    return {id(parameter) for group in groups for parameter in group["params"] if parameter.requires_grad}
+    return {id(value) for each in trainer.optimizers for value in _list_trained(each)}

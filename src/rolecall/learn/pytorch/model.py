@@ -445,8 +445,8 @@ class TorchModel:
         from rolecall.learn.pytorch.client_state import pack_state
 
         data = dataset_of(data)
+        is_own_loop = self.has_own_training or self._is_lightning
         if self._assumed_head is not None and len(data):
-            is_own_loop = self.has_own_training or self._is_lightning
             self._batching.check_head(data, self._assumed_head, trains_forward=not is_own_loop)
         if objective and isinstance(steps, range):
             from rolecall.learn.pytorch.minimizing import warn_of_short_training
@@ -456,7 +456,7 @@ class TorchModel:
         epochs_seen = 1 if steps else epochs
         context = TrainingContext.of(data, batch_size, self._device_here, round, epochs_seen, lr, seed + first)
         lend = partial(self._steered, personal(params, memory), data, context, objective, memory, mu, control)
-        if self.has_own_training or self._is_lightning:
+        if is_own_loop:
             from rolecall.learn.pytorch.lightning import Training
 
             replacement = None if self._has_own_optimizer else self._optimizer
