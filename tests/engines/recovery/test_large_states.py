@@ -18,6 +18,7 @@ from rolecall.architectures import fedavg
 from rolecall.config import Limits
 from rolecall.engines.node.shipments import SegmentCollector, split_segments
 from rolecall.learn import LogisticRegression
+from rolecall.sim.transport.frames import FramesConnection
 from rolecall.wire import Malformed, WireLimits, load_value, save_value
 from rolecall.wire.serialization import inspection
 from tests.engines.recovery.large_roles import FAILURES, LIMIT, Hoarder, Mover, hoard_after
@@ -65,6 +66,28 @@ async def test_large_state_is_restarted_from_its_snapshot():
     assert len(history.failures) == 1
     assert [round for round, _ in history.curve("loss")] == [1, 2, 3]
     assert_complete(history, 3)
+
+
+def test_messages_of_a_simulated_transfer_do_not_depend_on_earlier_runs(monkeypatch):
+    """A number that counts on from run to run would at some point take more bytes, and so more virtual time."""
+    write, sent = FramesConnection.write, []
+
+    def record(connection, segments):
+        if connection.reader is not None:  # the handshake has random bytes, of a fixed size
+            sent[-1].append([bytes(segment) for segment in segments])
+        write(connection, segments)
+
+    async def restart():
+        FAILURES["a/hoarder"] = True
+        async with rc.simulation(hoarding(2, fails_at=2), conductor="node", on_failure="rerun") as sim:
+            assert len((await sim.finished()).failures) == 1
+
+    monkeypatch.setattr(FramesConnection, "write", record)
+    for _ in range(2):
+        sent.append([])
+        rc.simulate(restart, seed=0)
+    assert any(b"take_arguments" in segment for chunk in sent[0] for segment in chunk)
+    assert [at for at, (first, second) in enumerate(zip(*sent, strict=True)) if first != second] == []
 
 
 @pytest.mark.simulation

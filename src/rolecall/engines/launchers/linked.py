@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from itertools import filterfalse
+from itertools import count, filterfalse
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -129,6 +129,7 @@ class LinkedNodes(ConductorApi):
         self._deliveries = Counter[str]()
         """How many parts of large arguments are in transit to each node."""
         self._delivered_s: dict[str, float] = {}
+        self._transfers = count()  # for each run: the size of a number, and so virtual time, depends on its value
         self._closed = False
         self._gate: CodeGate | None = None
         self._news: asyncio.Queue[tuple[Callable[..., Any], tuple[Any, ...], asyncio.Future[None]]] = asyncio.Queue()
@@ -342,8 +343,8 @@ class LinkedNodes(ConductorApi):
         """Call a service of the agent of a peer, in parts if its arguments or result may be too large for a message."""
         if name not in CALLED_IN_PARTS:
             return await getattr(self.agent(peer), name)(*args)
-        limits = self._links.manager.limits.session.wire
-        return await call_in_parts(self.agent(peer), HostAgent, name, args, limits, partial(self._delivering, peer))
+        limits, sending = self._links.manager.limits.session.wire, partial(self._delivering, peer)
+        return await call_in_parts(self.agent(peer), HostAgent, name, next(self._transfers), args, limits, sending)
 
     def _take_answer(
         self, host: str, name: str, answer: NodesAnswer, answers: dict[str, Any], errors: dict[str, Exception]

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, aclosing, contextmanager
 from functools import cached_property
-from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 import anyio
@@ -47,7 +46,6 @@ _STREAMED_BYTES: Final = 8 << 20
 """Bytes of one part of a result; a stream has 16 of them in flight."""
 _SMALL_BYTES: Final = 16 << 10
 """Arguments up to this size are sent with the call itself."""
-_numbers: Final = count()
 
 
 class TransferAgent(Role):
@@ -82,12 +80,16 @@ async def call_in_parts(
     agent: TransferAgent,
     agent_class: type[Role],
     name: str,
+    number: int,
     args: tuple[Any, ...],
     limits: WireLimits,
     sending: Callable[[], AbstractContextManager[None]],
 ) -> Any:
-    """Call a service of an agent on another node, in messages within `limits`; `sending` encloses large arguments."""
-    signature, number = signature_of(agent_class, name), next(_numbers)
+    """Call a service of an agent on another node, in messages within `limits`.
+
+    `number` tells the parts of this call from those of others, and `sending` encloses large arguments.
+    """
+    signature = signature_of(agent_class, name)
     *parts, last = split_segments(ArgsCodec.of(signature).encode(args, {}), limits)
     if sum(map(len, last)) > _SMALL_BYTES:  # or its transfer could not be told from the work of the service
         parts, last = [*parts, last], []
