@@ -109,6 +109,35 @@ def test_roles_that_a_main_routine_drives_are_reported_as_inconsistent(node, sim
     assert "a/stage may differ from an undisturbed run" in warnings
 
 
+class Started(rc.Role):
+    stages: rc.Group[Stage] = rc.many()
+    state = rc.State(Count)
+
+    @rc.task(resumable=True)
+    async def run(self, pause_s: float) -> None:
+        while self.state.n < 5:
+            await self.safe_point()
+            await anyio.sleep(1)
+            await (await self.stages.wait(1)).at(0).step()
+            await anyio.sleep(pause_s)
+            self.state.n += 1
+
+
+@pytest.mark.parametrize(("pause_s", "crash_s"), [(0.2, 2.3), (0.2, 5.9), (30, 33)])
+def test_driven_role_that_crashes_after_its_reply_is_reported(pause_s, crash_s, simulate):
+    app = make_app(Started, start=[rc.Call("server/driver.run", {"pause_s": pause_s})])
+    history, warnings = simulate(app, lambda sim: sim.at(crash_s).crash("a"))
+    assert history.states["a/stage"].n == 4
+    assert warnings.count("a/stage may differ from an undisturbed run") == 1
+
+
+def test_driven_role_that_is_rolled_back_with_its_driver_is_not_reported(simulate):
+    app = make_app(Started, start=[rc.Call("server/driver.run", {"pause_s": 1.0})])
+    history, warnings = simulate(app, lambda sim: [sim.at(3.5).crash(node) for node in ("a", "server")])
+    assert history.states["a/stage"].n == 5
+    assert "may differ" not in warnings
+
+
 class SlowStage(Stage):
     weights: list = rc.element(default=list)
 

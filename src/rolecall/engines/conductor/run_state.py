@@ -148,6 +148,8 @@ class RunState:
         self.failures: list[RoleFailure] = []
         self.recovering: dict[RoleId, bool] = {}
         """The roles that are being restarted, and whether the run has to wait for each."""
+        self.interrupted: set[RoleId] = set()
+        """The roles whose restart has begun since a start call last passed a safe point or was rolled back."""
         self.any_returned = anyio.Event()
         self.failure: Exception | None = None
         self._last_failure = ""
@@ -449,6 +451,7 @@ class RunState:
     def begin_recovery(self, role: RoleId, *, is_awaited: bool) -> None:
         """Note that a role is being restarted; if it `is_awaited`, the run does not end meanwhile."""
         self.recovering[role] = is_awaited
+        self.interrupted.add(role)
 
     def end_recovery(self, role: RoleId) -> None:
         """Note that a role is back, or has been given up."""

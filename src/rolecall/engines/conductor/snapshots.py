@@ -14,6 +14,7 @@ from rolecall.app.structure import Relationships, calls
 from rolecall.core.declarations import declarations, declares_own_state
 from rolecall.core.errors import RoleLost, list_some
 from rolecall.core.ids import RoleId, matches
+from rolecall.core.randomness import is_packaged
 from rolecall.engines.conductor.checkpointer import Checkpointer
 from rolecall.engines.conductor.final_states import collect_best
 from rolecall.engines.conductor.membership import Membership
@@ -156,6 +157,7 @@ class SnapshotKeeper:
         self._behind.difference_update(own)
         self._covered.update(own)
         if is_start_call:
+            self._warn_of_lost_work(role)
             self._covered_by.setdefault(routine, set()).update(own)
             self._has_driven, self._had_mains = True, had_mains
         else:  # without the roles that have moved away
@@ -297,6 +299,7 @@ class SnapshotKeeper:
         role = RoleId(routine.rpartition(".")[0])
         nodes = [node, *self._driven_nodes(node)]
         driven = {each for other in nodes for each in self._places.roles.get(other, ())} - {role}
+        self._run.interrupted.clear()
         living, followers = driven.difference(restored, self._run.recovering), set[RoleId]()
         if len(self._calls) > 1 or self._places.mains or self._had_mains:
             self._warn_of_rollback(role, living, "other routines may use them")
@@ -336,6 +339,14 @@ class SnapshotKeeper:
         why = "main routines roll back no other role. Drive them from a resumable task that `start` names"
         for role in (role for role in roles if exposed and role in known):
             self._warn_of_rollback(role, self._list_related(role, exposed) if role in mains else exposed & {role}, why)
+
+    def _warn_of_lost_work(self, driver: RoleId) -> None:
+        """Warn of roles with state that were restarted while a user's start call went on, and so are behind it."""
+        known, lost = self._run.roles, self._run.interrupted - self._started.keys() - self._places.mains.keys()
+        self._run.interrupted.clear()
+        if lost and not is_packaged(known[driver].role_class):  # the packaged ones are made to go on without members
+            behind = [each for each in lost if declares_own_state(known[each].role_class)]
+            self._warn_of_rollback(driver, behind, "the call went on while they returned to an earlier snapshot")
 
     def _warn_of_rollback(self, role: RoleId, left: Collection[RoleId], why: str) -> None:
         if left:
