@@ -215,6 +215,12 @@ def test_value_that_another_role_applies_gets_a_warning(module, built, roles, ch
     assert caplog.text.count("which applies it") == 1
 
 
+def test_server_whose_spec_overrides_the_rate_gets_a_warning_although_workers_still_have_it(caplog):
+    coordinator = rc.RoleSpec(ps.app.architecture.roles["coordinator"], {"lr": 0.01})
+    assert digest(build(ps, lr=0.5, coordinator=coordinator)) == digest(build(ps, lr=0.01))
+    assert caplog.text.count("overrides the builder's lr") == 1
+
+
 @pytest.mark.parametrize("option", [{"epochs": 3}, {"local_steps": 5}, {"mu": 0.5}], ids=str)
 def test_worker_that_pushes_gradients_warns_of_options_for_local_training(option, caplog):
     assert digest(rc.replace(build(ps), "*/trainer", **option)) == digest(build(ps))
