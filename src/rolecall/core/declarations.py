@@ -167,6 +167,18 @@ def declares_own_state(role_class: type[Role]) -> bool:
     return any(isinstance(member, State | Element) for base in own for member in vars(base).values())
 
 
+def has_own_events(role_class: type[Role]) -> bool:
+    """Return whether a class of the user's declares a topic, or a handler of one, for a role."""
+    declared = declarations(role_class)
+    handlers = (name for name, marks in declared.handlers.items() if not all(mark.membership for mark in marks))
+    return not all(is_packaged(find_declaring_class(role_class, name)) for name in (*declared.topics, *handlers))
+
+
+def find_declaring_class(role_class: type[Role], name: str) -> type:
+    """Return the class that defines a member of a role, or `Role` if there is none."""
+    return next((base for base in role_class.__mro__ if name in vars(base)), Role)
+
+
 def name_without_extensions(cls: type) -> str:
     """Return the name of a class, or of the base of one that `combined` has made."""
     return cls.__name__.partition("+")[0]

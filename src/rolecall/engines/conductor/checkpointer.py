@@ -19,7 +19,7 @@ from rolecall.core.records import Audited, Metric, Record
 from rolecall.core.scores import STOPPING_SCORE, list_candidates, ranks_by_stopping, score_of
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.attendance import can_catch_up
-from rolecall.engines.conductor.final_states import CallAll, collect_best, whole_best
+from rolecall.engines.conductor.final_states import CallAll, collect_best, deliver_events, whole_best
 from rolecall.engines.conductor.model_role import started_roles
 from rolecall.engines.conductor.private_sites import choose_model_role, collect_snapshots
 from rolecall.engines.conductor.run_state import DRAIN_S, RunState, run_until
@@ -448,6 +448,7 @@ class Checkpointer:
         """Return what all roles go on from, and the model; log why there is no checkpoint now."""
         try:
             async with self._places.at_rest():
+                await deliver_events(self._run, self._call)
                 taken = await self._take()
         except RolecallError as error:
             self._report_unsaved(str(error))

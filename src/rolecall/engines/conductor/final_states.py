@@ -26,6 +26,12 @@ CallAll: TypeAlias = Callable[..., Coroutine[Any, Any, tuple[dict[str, Any], dic
 logger = logging.getLogger(__name__)
 
 
+async def deliver_events(run: RunState, call: CallAll, **options: Any) -> None:
+    """Wait for the events that are in transit, since neither their source's state nor their subscriber's has them."""
+    if run.has_own_events:
+        await call(Agent.deliver_events, **options)
+
+
 class FinalStates:
     """Gets the digests of all states, the states that are wanted, and the final parameters.
 
@@ -44,6 +50,8 @@ class FinalStates:
         models: dict[RoleId, StateSummary] = {}
         nodes: dict[RoleId, str] = {}
         private: set[RoleId] = set()
+        if not with_failed:
+            await deliver_events(self._run, self._call)
         summaries, failures = await self._call(Agent.summarize_states, with_failed)
         # A role that is being restarted may still have its initial state.
         unrestored = () if with_failed else self._run.list_unrestored()

@@ -11,12 +11,13 @@ from typing import Final
 import anyio
 
 from rolecall.app.structure import Relationships, calls
-from rolecall.core.declarations import declarations, declares_own_state
+from rolecall.core.declarations import declarations, declares_own_state, find_declaring_class
 from rolecall.core.errors import RoleLost, list_some
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.randomness import is_packaged
+from rolecall.engines.background import wait_while_idle
 from rolecall.engines.conductor.checkpointer import Checkpointer
-from rolecall.engines.conductor.final_states import collect_best
+from rolecall.engines.conductor.final_states import collect_best, deliver_events
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.model_role import predict_model_role, started_roles
 from rolecall.engines.conductor.private_sites import collect_snapshots
@@ -26,6 +27,7 @@ from rolecall.engines.node.reports import TypedValue
 from rolecall.engines.node.restarting import RoutineTimes
 from rolecall.engines.recovery.checkpoint_file import Checkpoint
 from rolecall.engines.recovery.migration import RolePlaces
+from rolecall.wire.link.timers import daemon
 
 WAIT_S: Final = 2.0
 """The least time that a start call waits for the snapshots of other nodes, in a run with a deadline."""
@@ -130,7 +132,10 @@ class SnapshotKeeper:
                 return True
         had_mains = bool(self._places.mains)
         before = 0 if self._checkpointer is None else self._checkpointer.round
-        others = self._ask(other for other in driven if other not in self._late)
+        punctual = [other for other in driven if other not in self._late]
+        if punctual:
+            await deliver_events(self._run, self._members.call, nodes=[node, *punctual], deadline_s=self._limit_s)
+        others = self._ask(punctual)
         own = await self._fetch([node])
         if others:
             await self._wait_for(others)
@@ -182,22 +187,27 @@ class SnapshotKeeper:
                 found.add(role)
         return found
 
-    def _list_related(self, role: RoleId, roles: Iterable[RoleId]) -> list[RoleId]:
-        """Return those of some roles that have no main routine and are in a relationship of a role."""
+    def _list_related(self, role: RoleId, roles: Iterable[RoleId], *, with_mains: bool = False) -> list[RoleId]:
+        """Return those of some roles that are in a relationship of a role, by default without a main routine."""
         configured = Relationships(self._run.app).resolved(role)
         declared = (each.name for each in declarations(self._run.roles[role].role_class).relationships.values())
         patterns = [f"{role.home}/{name}" for name in declared if name not in configured]
         patterns += [pattern for target in configured.values() for pattern in target.patterns]
-        return [each for each in roles if each not in self._places.mains and any(matches(p, each) for p in patterns)]
+        roles = (each for each in roles if with_mains or each not in self._places.mains)
+        return [each for each in roles if any(matches(pattern, each) for pattern in patterns)]
 
     @cached_property
     def _model_role(self) -> RoleId | None:
         """The role whose best model is kept with its snapshots, since that would be lost with its node."""
         return predict_model_role(self._run)
 
+    @property
+    def _limit_s(self) -> float | None:
+        return max(WAIT_S, self._run.deadline_s) if self._run.deadline_s else None
+
     async def _wait_for(self, asked: dict[asyncio.Task[_Saved | None], list[str]]) -> None:
         """Wait for the snapshots of some nodes as long as a round waits for a reply; name those that are late."""
-        limit_s = max(WAIT_S, self._run.deadline_s) if self._run.deadline_s else None
+        limit_s = self._limit_s
         self._waits += 1
         try:
             await asyncio.wait(asked, timeout=limit_s)
@@ -221,7 +231,9 @@ class SnapshotKeeper:
         """Take snapshots from time to time of the nodes that no safe point of a running routine covers."""
         try:
             while True:
-                await anyio.sleep(PERIOD_S)
+                with daemon():
+                    await anyio.sleep(PERIOD_S)
+                    await wait_while_idle(PERIOD_S)
                 self._covered_by = {
                     routine: roles for routine, roles in self._covered_by.items() if self._goes_on(routine)
                 }
@@ -337,8 +349,22 @@ class SnapshotKeeper:
         uncovered = (each for each in chain(*self._places.roles.values()) if each not in self._covered)
         exposed = {each for each in uncovered if each in known and declares_own_state(known[each].role_class)}
         why = "main routines roll back no other role. Drive them from a resumable task that `start` names"
-        for role in (role for role in roles if exposed and role in known):
-            self._warn_of_rollback(role, self._list_related(role, exposed) if role in mains else exposed & {role}, why)
+        receivers = [each for each in chain(*self._places.roles.values()) if self._takes_in_order(each)]
+        for role in (role for role in roles if role in known):
+            if exposed:
+                driven = self._list_related(role, exposed) if role in mains else exposed & {role}
+                self._warn_of_rollback(role, driven, why)
+            if receivers and role in mains:
+                again = "it puts messages into their inboxes again. Give each inbox a key=, such as the step"
+                self._warn_of_rollback(role, self._list_related(role, set(receivers) - {role}, with_mains=True), again)
+
+    def _takes_in_order(self, role: RoleId) -> bool:
+        """Return whether a role with a main routine has an inbox of the user's whose messages have no key."""
+        if role not in self._places.mains or role not in self._run.roles:
+            return False
+        class_ = self._run.roles[role].role_class
+        unkeyed = (name for name, inbox in declarations(class_).inboxes.items() if inbox.key is None)
+        return not all(is_packaged(find_declaring_class(class_, name)) for name in unkeyed)
 
     def _warn_of_lost_work(self, driver: RoleId) -> None:
         """Warn of roles with state that were restarted while a user's start call went on, and so are behind it."""

@@ -559,6 +559,12 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         return await super().commit_move(role, to)
 
     @service(allow="manager", concurrent=True)
+    async def deliver_events(self) -> None:
+        """Return when the events so far have reached their subscribers, whose states are about to be saved."""
+        for instance in self._roles:
+            await instance.deliver_events()
+
+    @service(allow="manager", concurrent=True)
     async def snapshots(
         self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None
     ) -> dict[RoleId, TypedValue]:
@@ -658,8 +664,9 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
             await self._roll_back({role: saved[role] for role in ending})
 
     async def _roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:
-        for instance in self._roles:
-            if instance.id in saved and saved[instance.id] is None and not instance.is_dormant:
+        for instance in (each for each in self._roles if each.id in saved):
+            instance.drop_later_messages()
+            if saved[instance.id] is None and not instance.is_dormant:
                 await reset_state(instance)
         living = {instance.id for instance in self._roles}
         await self.restore_roles({role: value for role, value in saved.items() if value is not None and role in living})

@@ -54,8 +54,8 @@ if TYPE_CHECKING:
     from rolecall.runtime.hosting.role_host import ResolvedRole, RoleInstance
     from rolecall.runtime.hosting.run_cache import ClosedRole
 
-WAITING: Final = frozenset({"set_up", "finish", "host_again", "start_again", "end_role", "roll_back"})
-"""The services of agents that wait for code of roles; the others need no task."""
+WAITING: Final = frozenset({"set_up", "finish", "host_again", "start_again", "end_role", "roll_back", "deliver_events"})
+"""The services of agents that wait for code of roles, or for other nodes; the others need no task."""
 _ROUTINE: Final = (Metric, StatusChange, NodeOpened)
 """What each client of a round reports, and nothing waits for."""
 _RECORDS_PER_NODE: Final = 10

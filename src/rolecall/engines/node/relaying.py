@@ -105,7 +105,8 @@ class _Relay:
         self._bytes = 0
         self._wanting: list[Callable[[], None]] = []
         self._closed = False
-        self._news = asyncio.Event()
+        self._news, self._idle = asyncio.Event(), asyncio.Event()
+        self._idle.set()
 
     def send(self, frame: Frame, segments: Sequence[Segment] = (), *, compress: bool = False) -> None:
         """Queue a frame; what is relayed is not compressed.
@@ -131,6 +132,7 @@ class _Relay:
             parcels[-1] = RelayedFrames(encode_frame(frame), parcels[-1].payload, is_split=True)
         self._parcels += parcels
         self._bytes += sum(len(piece) for parcel in parcels for piece in parcel.payload)
+        self._idle.clear()
         self._news.set()
 
     @property
@@ -145,6 +147,10 @@ class _Relay:
         """Call a function once, when there is room again after a `LinkOverflow`."""
         self._wanting.append(go_on)
 
+    async def delivered(self) -> None:
+        """Wait until all frames have been carried, or the relay is closed."""
+        await self._idle.wait()
+
     def mark_lost(self, reason: str) -> None:
         """End the relay, and take the node for lost."""
         self._give_up(self.peer, reason)
@@ -152,6 +158,7 @@ class _Relay:
     async def waiting(self) -> list[RelayedFrames]:
         """Wait for batches; return some in order, or none when the relay is closed."""
         while not self._parcels and not self._closed:
+            self._idle.set()
             self._news.clear()
             await self._news.wait()
         count = size = 0
@@ -182,4 +189,5 @@ class _Relay:
         """End what waits."""
         self._closed = True
         self._parcels.clear()
+        self._idle.set()
         self._news.set()

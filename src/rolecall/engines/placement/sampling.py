@@ -15,12 +15,12 @@ import msgspec
 
 from rolecall.core.errors import ConfigError, RolecallError
 from rolecall.core.records import LogLine
+from rolecall.engines.background import wait_while_idle
 from rolecall.engines.handle import ControlHandle
 from rolecall.engines.placement.loads import LoadHistory, NodeLoad
 from rolecall.engines.placement.monitor import MonitoredNode
 from rolecall.engines.placement.usage import ContainerStatistics, ContainerUsage, NodeUsage
-from rolecall.runtime.hosting.event_loop import is_virtual_time
-from rolecall.wire.link.timers import PeriodicTimer, daemon
+from rolecall.wire.link.timers import daemon
 
 INTERVAL_S: Final = 2.0
 NODE_INTERVAL_S: Final = 0.05
@@ -61,7 +61,7 @@ class LoadSampler:
             on_sample()
             with daemon():
                 await anyio.sleep_until(due_s)
-                await _wait_while_idle(interval_s)
+                await wait_while_idle(interval_s)
 
     def restart(self, node: str) -> None:
         """Forget the readings of a node whose roles have changed."""
@@ -105,24 +105,6 @@ class LoadSampler:
         except Exception as error:  # a full disk, or the user's function
             self._sink = None
             log(self._handle, "error", f"the load is no longer recorded: {type(error).__name__}: {error}")
-
-
-async def _wait_while_idle(interval_s: float) -> None:
-    """In a simulation, wait without running a task while nothing is scheduled, so that a deadlock is still reported."""
-    if not is_virtual_time():
-        return
-    from rolecall.sim.loop.loop import virtual_loop
-
-    loop = virtual_loop()
-    if loop is None or loop.scheduler.timers.foreground:
-        return
-    timers, active = loop.scheduler.timers, anyio.Event()
-    timer = PeriodicTimer(interval_s, lambda now_s: active.set() if timers.foreground else None, lambda late_s: None)
-    timer.start()
-    try:
-        await active.wait()
-    finally:
-        timer.stop()
 
 
 def open_sink(monitor: str | os.PathLike[str] | Callable[[NodeLoad], object] | None) -> LoadSink | None:

@@ -59,9 +59,9 @@ from rolecall.runtime.hosting.snapshot import load_snapshot as load_snapshot
 from rolecall.runtime.hosting.snapshot import save_snapshot as save_snapshot
 from rolecall.runtime.hosting.snapshot import snapshot_type as snapshot_type
 from rolecall.runtime.hosting.state_copies import copy_state
-from rolecall.runtime.hosting.unsaved import mark_unsaved, warn_of_open_streams, warn_of_unsaved, warn_of_waiting
+from rolecall.runtime.hosting.unsaved import mark_unsaved, warn_of_unsaved, warn_of_waiting
 from rolecall.runtime.messaging.directory import NATIVE
-from rolecall.runtime.messaging.endpoints import RoleProxy, start_task
+from rolecall.runtime.messaging.endpoints import RoleProxy, start_task, warn_of_open_stream
 from rolecall.runtime.messaging.failures import contained
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import InboxMessage
@@ -627,8 +627,26 @@ class RoleInstance(ElementOwner):
         """Warn of messages and events that a checkpoint, or the final state, will not include."""
         inboxes = (name for name, inbox in self._inboxes.items() if len(inbox))
         warn_of_waiting(self.role, (*inboxes, *self.relations.list_busy_handlers()), is_final=is_final)
+        for subscription in () if is_final else self.watchers:
+            subscription.warn_of_waiting()
         if not is_final and self.declared.state is not None:
-            warn_of_open_streams(self.role, (call.target.name for call in self.running if call.items is not None))
+            for name in (call.target.name for call in self.running if call.items is not None):
+                warn_of_open_stream(type(self.role), name)
+
+    def mark_messages(self) -> None:
+        """Note which messages are in the inboxes at a snapshot."""
+        for inbox in self._inboxes.values():
+            inbox.buffer.mark()
+
+    def drop_later_messages(self) -> None:
+        """Drop the messages that have come since the last snapshot, which rolled-back senders put again."""
+        for inbox in self._inboxes.values():
+            inbox.buffer.drop_unmarked()
+
+    async def deliver_events(self) -> None:
+        """Wait until the events that the role has emitted are on the nodes of their subscribers."""
+        for topic in list(self._topics.values()):
+            await topic.deliver()
 
     async def roll_back(self, snapshot: RoleSnapshot[Any, Any]) -> None:
         """Return a role that has been started, and is idle, to a snapshot."""

@@ -13,7 +13,7 @@ from msgspec.structs import astuple
 from rolecall.core.attributes import Marks, find_changed, mark_attributes
 from rolecall.core.caching import cache_in_class
 from rolecall.core.channels import Channel
-from rolecall.core.declarations import declarations
+from rolecall.core.declarations import declarations, find_declaring_class
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role, State
@@ -50,7 +50,7 @@ def warn_of_unsaved(role: Role, before: Marks | None) -> None:
 def warn_of_waiting(role: Role, names: Iterable[str], *, is_final: bool) -> None:
     """Warn of the inboxes and event handlers in `names` that a user has declared, for which something waits."""
     for name in names:
-        owner = next((base for base in type(role).__mro__ if name in vars(base)), Role)  # an ended role has none
+        owner = find_declaring_class(type(role), name)  # an ended role has none
         is_inbox, where = name in declarations(type(role)).inboxes, f"{owner.__name__}.{name}"
         if is_packaged(owner) or (is_final and is_inbox):
             continue
@@ -61,14 +61,6 @@ def warn_of_waiting(role: Role, names: Iterable[str], *, is_final: bool) -> None
             cure = "Move them into rc.State before the safe point, or call a service instead"
             problem = f"{where} has {'messages' if is_inbox else 'events'} waiting at a checkpoint"
             warn_once(f"{problem}, and a resume or a restart loses them. {cure}.")
-
-
-def warn_of_open_streams(role: Role, names: Iterable[str]) -> None:
-    """Warn of the streams in `names`, since the state of their role may count items that no reader has taken."""
-    for name in names:
-        problem = f"{type(role).__name__}.{name} is open at a checkpoint, and has written items ahead of its reader"
-        cure = "Keep the position in the reader's rc.State, and pass it as an argument"
-        warn_once(f"{problem}. If the stream's own role keeps the position, a resume skips them. {cure}.")
 
 
 @cache_in_class

@@ -26,6 +26,7 @@ from rolecall.core.endpoints import (
 )
 from rolecall.core.errors import DeadlineExceeded, LifecycleError, NotAChannel, Refused, Superseded
 from rolecall.core.ids import RoleId
+from rolecall.core.notices import warn_once
 from rolecall.core.topics import Topic
 from rolecall.runtime.messaging.directory import LocalRole
 from rolecall.runtime.messaging.gradients import warn_of_gradients
@@ -153,13 +154,13 @@ class _ChannelProxy:
     """A channel of another role, with its target, which stays the same until the role ends."""
 
     def __init__(self, host: LocalRole, role: RoleId, name: str, declared: Declarations) -> None:
-        self.host, self.role, self.name, self._declared = host, role, name, declared
+        self.host, self.role, self.name, self.declared = host, role, name, declared
         self._target: CallTarget | None = None
 
     def target(self) -> CallTarget:
         """Return the call target; raises as `Directory.call_target` does."""
         if self._target is None or self._target.closed:
-            self._target = self.host.node.directory.call_target(self.role, self.name, self._declared)
+            self._target = self.host.node.directory.call_target(self.role, self.name, self.declared)
         return self._target
 
 
@@ -332,7 +333,9 @@ class StreamReader(ItemStream[T], Generic[T]):
     async def aclose(self) -> None:
         if self._over:
             return
-        self._over = True
+        self._over, channel = True, self._channel
+        if channel.host.leaving and self._items.waiting and channel.declared.state is not None:
+            warn_of_open_stream(channel.declared.role_class, channel.name)
         self._items.close()
         self._items.waiting.clear()
         if self._invocation is not None:
@@ -356,6 +359,13 @@ class StreamReader(ItemStream[T], Generic[T]):
             invocation.future.add_done_callback(lambda done: host.started.pop(invocation, None))
         self._parent = None
         return invocation
+
+
+def warn_of_open_stream(writer: type, name: str) -> None:
+    """Warn of a stream of a role with state, which may count items that no reader has taken."""
+    problem = f"{writer.__name__}.{name} is open at a checkpoint or a move, and has written items ahead of its reader"
+    cure = "Keep the position in the reader's rc.State, and pass it as an argument"
+    warn_once(f"{problem}. If the stream's own role keeps the position, the reader skips them when it resumes. {cure}.")
 
 
 def _failure(invocation: Invocation) -> BaseException | None:

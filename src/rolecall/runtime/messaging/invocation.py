@@ -69,6 +69,7 @@ class RoleServices(Protocol):
     role: Role
     takes_work: bool
     draining: bool
+    leaving: bool
     node_lost: bool
     sent: int
 

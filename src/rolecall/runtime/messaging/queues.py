@@ -96,11 +96,12 @@ def _heard(future: asyncio.Future[None]) -> None:
 class _Entry(Generic[M]):
     """A message with its sender, its key and, while it waits for room, its sender's wait."""
 
-    __slots__ = ("admission", "bytes", "item", "key", "source")
+    __slots__ = ("admission", "bytes", "is_marked", "item", "key", "source")
 
     def __init__(self, source: RoleId, key: Hashable, item: M, size: int) -> None:
         self.source, self.key, self.item, self.bytes = source, key, item, size
         self.admission: asyncio.Future[None] | None = None
+        self.is_marked = False
 
     def let_go(self) -> None:
         """Let the sender go on."""
@@ -424,6 +425,20 @@ class BoundedQueue(Generic[M]):
         self.drop_waiting()
         self._unpark()
         return [(entry.source, entry.item) for entry in drained]
+
+    def mark(self) -> None:
+        """Mark the items that are waiting now, for `drop_unmarked`."""
+        for entry in (*self._items, *self._parked):
+            entry.is_marked = True
+
+    def drop_unmarked(self) -> None:
+        """Drop the items that have come since `mark`."""
+        for entry in [entry for entry in self._parked if not entry.is_marked]:
+            self._parked.remove(entry)
+            entry.let_go()
+        for entry in [entry for entry in self._items if not entry.is_marked]:
+            self._discard(entry)
+        self._unpark()
 
     # ------------------------------------------------------------------------------------------ ending
 

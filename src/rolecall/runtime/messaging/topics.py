@@ -8,6 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast
 
+import anyio
 import msgspec
 
 from rolecall.core import errors
@@ -15,10 +16,11 @@ from rolecall.core.annotations import type_name
 from rolecall.core.channels import Inbox
 from rolecall.core.endpoints import EventOverflow, InboxEnd, Subscription, TopicEnd
 from rolecall.core.ids import RoleId
+from rolecall.core.notices import warn_once
 from rolecall.core.signatures import accepted_classes, fits
 from rolecall.core.topics import Conditions, Topic, check_queue, compile_conditions
 from rolecall.runtime.messaging.gradients import warn_of_gradients
-from rolecall.runtime.messaging.invocation import BLOCKED, WAITING, Invocation, RoleServices
+from rolecall.runtime.messaging.invocation import BLOCKED, WAITING, WHY_STOPPED, Invocation, RoleServices
 from rolecall.runtime.messaging.mailbox import Mailbox
 from rolecall.runtime.messaging.queues import BoundedQueue, QueueAdmission, admitted, warn_of_dropped_source
 from rolecall.runtime.messaging.tracing import record_waiting
@@ -28,6 +30,8 @@ T = TypeVar("T")
 
 SUBSCRIBE_S: Final = 5.0
 """How long entering a subscription waits for sources on other nodes, any of which may hang."""
+DELIVER_S: Final = 30.0
+"""How long a snapshot, or the end of a run, waits for the events of a topic that are in transit."""
 
 
 class Sink(Protocol):
@@ -52,6 +56,9 @@ class Sink(Protocol):
 
     def end(self) -> None:
         """Tell a subscriber on another node, after the events so far, that the source has stopped."""
+
+    async def deliver(self) -> None:
+        """Wait until the events that have been sent are on the subscriber's node."""
 
     def defer_loss(self, source: RoleId) -> Callable[[], None]:
         """Expect events of a source that has stopped, until the returned function is called."""
@@ -79,6 +86,9 @@ class LocalSink:
         return False
 
     def end(self) -> None:
+        """See `Sink`."""
+
+    async def deliver(self) -> None:
         """See `Sink`."""
 
     def defer_loss(self, source: RoleId) -> Callable[[], None]:
@@ -195,6 +205,17 @@ class LocalTopic(TopicEnd[T], Generic[T]):
         sinks, self._sinks = self._sinks, {}
         for sink in sinks:
             sink.end()
+
+    async def deliver(self) -> None:
+        """Wait until the events that have been sent are on the nodes of all subscribers, or warn."""
+        sink = None
+        with anyio.move_on_after(DELIVER_S):
+            for sink in list(self._sinks):
+                await sink.deliver()
+            return
+        problem = f"events of {self.name} have not reached {sink and sink.subscriber} within {DELIVER_S:g} s"
+        cure = "Emit smaller or fewer events, or call a service instead"
+        self._instance.node.log("warning", self.role, f"{problem}, so its saved or final state lacks them. {cure}")
 
     def _held(self) -> list[HeldSink]:
         return [sink for sink in self._sinks if isinstance(sink, HeldSink)]
@@ -369,7 +390,16 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if error is not None and errors.is_parked(error):
+            self.warn_of_waiting()
         self.leave()
+
+    def warn_of_waiting(self) -> None:
+        """Warn of events that wait while the role is saved, unless the subscription drops events anyway."""
+        if len(self._buffer) and self.overflow == "wait":
+            problem = f"{type(self._host.role).__name__} has events of {self._topic.name} waiting in a subscription"
+            cure = "Move them into rc.State with drain() before the safe point, or call a service instead"
+            warn_once(f"{problem} at a checkpoint, a stop or a move, and lacks them when it resumes. {cure}.")
 
     async def take(self, *, source: RoleId | None = None) -> tuple[RoleId, T]:
         with record_waiting(self._host, self._topic.name):
@@ -384,7 +414,10 @@ class QueueSubscription(LocalSink, Subscription[T], Generic[T]):
     async def __anext__(self) -> tuple[RoleId, T]:
         try:
             return await self.take()
-        except errors.RoleLost:
+        except errors.RoleLost as error:
+            if error.why != WHY_STOPPED:
+                text = f"the iteration ends because {error.role} was lost. If it is restarted, subscribe again"
+                self._host.node.log("warning", self.label, text)
             raise StopAsyncIteration from None
 
     def _require(self, sources: Iterable[RoleId]) -> None:

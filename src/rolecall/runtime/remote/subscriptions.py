@@ -37,8 +37,8 @@ class RemoteSubscriber:
     """
 
     __slots__ = (
-        "_credit", "_ended", "_ends", "_event", "_kept", "_network", "_peer", "capacity", "condition", "overflow",
-        "subscriber", "topic",
+        "_credit", "_ended", "_ends", "_event", "_has_sent", "_kept", "_network", "_peer", "capacity", "condition",
+        "overflow", "subscriber", "topic",
     )  # fmt: skip
 
     def __init__(self, network: PeerLinks, peer: str, frame: f.SubscribeFrame, ended: Callable[[], object]) -> None:
@@ -50,7 +50,7 @@ class RemoteSubscriber:
         self.overflow, self.capacity = frame.overflow, max(1, frame.capacity)
         where = typed_conditions(dict(frame.where), self.type, self.label)
         self.condition: Conditions | None = Conditions(where) if where else None
-        self._credit, self._ends = WINDOW, False
+        self._credit, self._ends, self._has_sent = WINDOW, False, False
         self._kept: list[_Kept] | None = None
 
     @property
@@ -95,6 +95,11 @@ class RemoteSubscriber:
     def defer_loss(self, source: RoleId) -> Callable[[], None]:
         """See `Sink`; a subscriber on another node learns of losses by itself."""
         return lambda: None
+
+    async def deliver(self) -> None:
+        """See `Sink`."""
+        if self._has_sent:
+            await self._network.wait_until_delivered(self._peer)
 
     def topic_moved(self) -> bool:
         """Follow a topic that stays on this host, as a local subscriber does; else end, and return True."""
@@ -152,7 +157,7 @@ class RemoteSubscriber:
         except LinkOverflow:
             self._network.when_room(self._peer, partial(self.grant, 0))
             return False
-        self._credit -= 1
+        self._credit, self._has_sent = self._credit - 1, True
         return True
 
 

@@ -225,6 +225,12 @@ class Link:
         """Wait until the other side has everything that was sent, or the link has ended."""
         await self._until(lambda: self.session.idle)
 
+    async def delivered(self) -> None:
+        """Like `acknowledged`, but without waiting for frames that are written later."""
+        await self.drained()
+        written = self.session.written
+        await self._until(lambda: self.session.acknowledged >= written)
+
     def close(self, reason: str) -> None:
         """End the link, and tell the other side why; what it has not acknowledged may be lost."""
         self.end("closed", reason, goodbye=reason)

@@ -1,0 +1,270 @@
+"""Messages, events and items that are queued or in transit at a snapshot, a rollback, a move or the end of a run."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import anyio
+import msgspec
+import numpy as np
+import pytest
+
+import rolecall as rc
+
+FAILING = set()
+
+
+class Progress(msgspec.Struct):
+    step: int = 0
+    seen: list[int] = []
+
+
+def fail_once(at):
+    if at in FAILING:
+        FAILING.remove(at)
+        raise OSError("planned")
+
+
+def make_app(first, second, network=None, **options):
+    roles = {"a": {"role": first}, "b": {"role": second}}
+    roles = {node: {name: as_spec(role) for name, role in own.items()} for node, own in roles.items()}
+    related = {node: {"other": f"{other}/role"} for node, other in ("ab", "ba")}
+    related = {node: target for node, target in related.items() if hasattr(roles[node]["role"].class_, "other")}
+    nodes = {node: rc.NodeSpec(network=network) for node in "abc"}
+    return rc.App(name="test", nodes=nodes, roles=roles, relationships=related, **options)
+
+
+def as_spec(role):
+    return role if isinstance(role, rc.RoleSpec) else rc.RoleSpec(role)
+
+
+def run(app, act=None, **options):
+    async def later(handle):
+        await anyio.sleep(0.75)
+        await act(handle)
+
+    def control(handle):
+        if act is not None:
+            handle.tasks.append(lambda: later(handle))
+
+    return rc.run_sync(app, engine="sim", on_control=control, **options)
+
+
+def move_b(handle):
+    return handle.node("b").move(rc.RoleId("b/role"), to="c")
+
+
+async def stop(handle):
+    handle.stop.set()
+
+
+# ------------------------------------------------------------------------------------------------------------- inboxes
+
+
+class Stage(rc.Role):
+    state = rc.State(Progress)
+    batches = rc.Inbox(int)
+
+    @rc.service
+    async def step(self) -> None:
+        self.state.seen += [await self.batches.take() for _ in range(4)]
+
+
+class Feeder(rc.Role):
+    state = rc.State(Progress)
+    other: Stage = rc.one()
+    ahead: int = rc.option(0)
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        for batch in range(0 if self.state.step else self.ahead):
+            await self.other.batches.put(batch)
+        while self.state.step < 4:
+            await self.safe_point()
+            for batch in range(4 * self.state.step, 4 * self.state.step + 4):
+                await self.other.batches.put(batch + self.ahead)
+                fail_once(batch)
+            await self.other.step()
+            self.state.step += 1
+
+
+@pytest.mark.parametrize("ahead", [0, 2])
+@pytest.mark.parametrize("engine", ["sim", "local"])
+def test_rollback_drops_only_the_messages_of_the_abandoned_round(engine, ahead):
+    FAILING.add(5)
+    app = make_app(rc.RoleSpec(Feeder, {"ahead": ahead}), Stage, start="a/role.run")
+    history = rc.run_sync(rc.with_policy(app, "rerun", backoff_s=0.01), engine=engine)
+    assert len(history.failures) == 1
+    assert history.states["b/role"].seen == [*range(16)]
+
+
+class Taking(Stage):
+    async def main(self):
+        while len(self.state.seen) < 8:
+            await self.safe_point()
+            self.state.seen.append(await self.batches.take())
+
+
+class Putting(rc.Role):
+    state = rc.State(Progress)
+    other: Taking = rc.one()
+
+    async def main(self):
+        while self.state.step < 6:
+            await self.safe_point()
+            for batch in range(self.state.step, self.state.step + 3):
+                await self.other.batches.put(batch)
+                fail_once(batch)
+            self.state.step += 3
+
+
+def test_restart_of_a_main_routine_warns_that_its_messages_are_sent_again(caplog):
+    FAILING.add(4)
+    assert run(make_app(Putting, Taking), on_failure="rerun").states["b/role"].seen == [0, 1, 2, 3, 4, 3, 4, 5]
+    assert "b/role may differ from an undisturbed run" in caplog.text
+
+
+def test_deadlock_is_reported_although_snapshots_are_taken_regularly():
+    async def main():
+        async with rc.simulation(make_app(Taking, Taking), on_failure="rerun") as sim:
+            await sim.finished()
+
+    with pytest.raises(rc.errors.RolecallError, match="a/role"):
+        rc.simulate(main, seed=0)
+
+
+# -------------------------------------------------------------------------------------------------------------- events
+
+
+class Emitter(rc.Role):
+    state = rc.State(Progress)
+    models = rc.Topic(rc.Tensors)
+    steps: int = rc.option(12)
+    size: int = rc.option(1)
+
+    async def emit_all(self):
+        while self.state.step < self.steps:
+            await self.safe_point()
+            await anyio.sleep(0.1)
+            fail_once(self.state.step)
+            self.state.step += 1
+            await self.models.emit(rc.Tensors({"w": np.full(self.size, self.state.step, np.float32)}))
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        await self.emit_all()
+
+
+class MainEmitter(Emitter):
+    async def main(self):
+        await self.emit_all()
+
+
+class Handler(rc.Role):
+    state = rc.State(Progress)
+    other: Emitter = rc.one()
+
+    @rc.on("other", Emitter.models)
+    async def test(self, source: rc.RoleId, model: rc.Tensors) -> None:
+        self.state.seen.append(int(model["w"][0]))
+
+
+@pytest.mark.parametrize("network", ["lan", "wan"])
+def test_events_in_transit_arrive_before_a_checkpoint_and_before_the_end(network, tmp_path):
+    def app(steps):
+        return make_app(rc.RoleSpec(MainEmitter, {"steps": steps, "size": 500_000}), Handler, network)
+
+    assert run(app(3)).states["b/role"].seen == [1, 2, 3]
+    run(app(3), checkpoints=tmp_path)
+    assert run(app(6), checkpoints=tmp_path, resume="last").states["b/role"].seen == [*range(1, 7)]
+
+
+def test_event_in_transit_at_a_safe_point_survives_a_rollback():
+    FAILING.add(4)
+    history = run(make_app(Emitter, Handler, "wan", start="a/role.run"), on_failure="rerun")
+    assert len(history.failures) == 1
+    assert history.states["b/role"].seen == [*range(1, 13)]
+
+
+def test_events_that_take_too_long_are_reported(caplog):
+    history = run(make_app(rc.RoleSpec(MainEmitter, {"steps": 8, "size": 1_000_000}), Handler, "3g"))
+    assert len(history.states["b/role"].seen) < 8
+    assert "have not reached b/role" in caplog.text
+
+
+class Subscriber(rc.Role):
+    lockstep = False
+    state = rc.State(Progress)
+    other: rc.Group[Emitter] = rc.many()
+    pause_s: float = rc.option(0.25)
+
+    async def main(self):
+        async with self.other.subscribe(Emitter.models) as events:
+            async for _, model in events:
+                self.state.seen.append(int(model["w"][0]))
+                await anyio.sleep(self.pause_s)
+                if self.state.seen[-1] == 12:
+                    return
+                await self.safe_point()
+
+
+@pytest.mark.parametrize("act", [None, move_b, stop])
+def test_subscription_that_is_left_with_events_is_reported(act, caplog):
+    history = run(make_app(MainEmitter, Subscriber), act)
+    assert (history.states["b/role"].seen == [*range(1, 13)]) == (act is None)
+    assert caplog.text.count("Subscriber has events of models waiting") == (act is not None)
+
+
+def test_subscription_with_events_is_reported_at_a_checkpoint(tmp_path, caplog):
+    run(make_app(MainEmitter, Subscriber), checkpoints=tmp_path, checkpoint_every=4)
+    assert "Subscriber has events of models waiting" in caplog.text
+
+
+def test_iteration_that_ends_because_its_source_has_failed_is_reported(caplog):
+    FAILING.add(4)
+    history = run(make_app(MainEmitter, Subscriber), on_failure="rerun")
+    assert history.states["b/role"].seen == [1, 2, 3, 4]
+    assert "ends because a/role was lost" in caplog.text
+
+
+# ------------------------------------------------------------------------------------------------------------- streams
+
+
+class Rows(rc.Role):
+    @rc.stream
+    async def rows(self, after: int) -> AsyncIterator[int]:
+        for row in range(after + 1, 100):
+            yield row
+
+
+class CountedRows(rc.Role):
+    state = rc.State(Progress)
+
+    @rc.stream
+    async def rows(self, after: int) -> AsyncIterator[int]:
+        while True:
+            self.state.step += 1
+            yield self.state.step
+
+
+class Reader(rc.Role):
+    state = rc.State(Progress)
+    other: Rows = rc.one()
+
+    async def main(self):
+        async with self.other.rows(len(self.state.seen)) as rows:
+            while len(self.state.seen) < 12:
+                await self.safe_point()
+                self.state.seen.append(await anext(rows))
+                await anyio.sleep(0.1)
+
+
+class CountedReader(Reader):
+    other: CountedRows = rc.one()
+
+
+@pytest.mark.parametrize(("writer", "reader"), [(Rows, Reader), (CountedRows, CountedReader)])
+def test_reader_that_moves_is_warned_if_the_writer_may_keep_the_position(writer, reader, caplog):
+    history = run(make_app(writer, reader), move_b)
+    assert (history.states["b/role"].seen == [*range(1, 13)]) == (writer is Rows)
+    assert ("ahead of its reader" in caplog.text) == (writer is CountedRows)
