@@ -472,3 +472,11 @@ def test_values_whose_sum_overflows_are_finite_and_one_that_is_not_is_found(dtyp
     assert of_dtype(np.full(70_000, torch.finfo(getattr(torch, dtype)).max), dtype).isfinite()
     for odd in ([np.nan], [np.inf], [-np.inf], [np.inf, -np.inf]):
         assert not of_dtype(np.concatenate([np.ones(70_000), odd]), dtype).isfinite()
+
+
+def test_renaming_all_tensors_and_joining_with_none_copy_nothing():
+    both = Tensors({"a": np.arange(3.0), "b": np.arange(4), "c": np.ones(2)})
+    renamed = both.select({"c": "z", "a": "x", "b": "y"})
+    assert renamed == Tensors({"x": both["a"], "y": both["b"], "z": both["c"]})
+    assert np.shares_memory(renamed["z"], both["c"]) and np.shares_memory((Tensors({}) | both)["a"], both["a"])
+    assert not np.shares_memory(both.select({"a": "a"})["a"], both["a"])  # or it would keep the others in memory

@@ -323,17 +323,21 @@ class Tensors(Mapping[str, Array]):
         return self._of(self._layout, buffers)
 
     def select(self, names: Mapping[str, str]) -> Self:
-        """Return copies of the tensors named by the keys of `names`, renamed to its values."""
+        """Return the tensors named by the keys of `names`, renamed to its values; they keep no others in memory."""
         chosen = (entry for entry in self.spec if entry.name in names)
         layout = layout_of(tuple(msgspec.structs.replace(entry, name=names[entry.name]) for entry in chosen))
         if (found := self._gather(layout, names={new: old for old, new in names.items() if old in self})) is not None:
             return found
+        if len(layout.spec) == len(self):  # only the names differ, and buffers are immutable
+            return self._of(layout, self._buffers)
         return self._of(layout, layout.filled({new: self[old] for old, new in names.items() if old in self}))
 
     def __or__(self, other: Tensors) -> Self:
         """Return the tensors of both; of two that have one name, that of `other` counts, as with dicts."""
         if not len(other):
             return self
+        if not len(self) and type(other) is type(self):
+            return other
         layout = _joined_layout(self, other)
         if (found := self._gather(layout, other)) is not None:
             return found

@@ -101,6 +101,11 @@ class ObjectiveContext:
         """The model that training began with, frozen and in evaluation mode. It is created on first use."""
         return self._freeze({}, ())
 
+    def _release_models(self) -> None:
+        """Free the frozen modules when training has ended, before its results are copied."""
+        self._loaded.clear()
+        vars(self).pop("received", None)
+
     def keep_model(self, name: str, net: nn.Module) -> None:
         """Store a copy of the module's current weights as `state[name]`, except for frozen ones."""
         self.state[name] = {key: value.clone() for key, value in net.state_dict().items() if key in self._changing}

@@ -96,3 +96,11 @@ def test_a_model_that_comes_each_round_arrives_in_the_same_memory(keeps: bool) -
             assert [bytes(kept[:2]) for kept in payloads] == [bytes([n]) * 2 for n in range(round + 1)]
         del payload, received
     assert len(places) == (4 if keeps else 1)
+
+
+def test_buffer_above_the_limit_is_not_kept() -> None:
+    buffer_pool = BufferPool(2 * WORTH_BYTES)
+    assert len(buffer_pool.take(2 * WORTH_BYTES + 1)) == 2 * WORTH_BYTES + 1
+    assert buffer_pool.kept_bytes == 0
+    buffer_pool.take(2 * WORTH_BYTES)
+    assert buffer_pool.kept_bytes == 2 * WORTH_BYTES

@@ -131,6 +131,7 @@ class Minimization:
         for table, earlier in self._earlier_hooks:
             for key in table.keys() - earlier:
                 del table[key]
+        self.context._release_models()  # pyright: ignore[reportPrivateUsage]
         for objective in self.penalizing:
             _warn_of_untrained_fields(objective, self._net)
 

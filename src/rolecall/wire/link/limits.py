@@ -57,6 +57,8 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits of each link."""
     shared_memory: SharedMemoryLimits | None = SharedMemoryLimits()
     """The limits of memory shared with nodes on the same machine; None sends everything over sockets."""
+    reused_bytes: int | None = None
+    """The largest receive buffer that is kept for the next message; None for any."""
     links: int = 1_024
     """The maximum number of links of this node."""
     fixes_links: bool = False

@@ -110,7 +110,7 @@ class LinkManager:
         self._handshaker = HandshakeDriver(self, secret, self._table, self._new_link, self.shared_memory)
         self._patience = Patience(self.limits.handshake_s, lambda: self.heartbeat_timeout_s)
         self._connector = Connector(self._handshaker, self._table, self.limits, self._patience, self._established)
-        self._flusher, self._buffer_pool = FlushScheduler(), BufferPool()
+        self._flusher, self._buffer_pool = FlushScheduler(), BufferPool(self.limits.reused_bytes)
         self._clock = asyncio.get_running_loop().time
         self.ticker = PeriodicTimer(self.limits.heartbeat_s, self._tick, self._stalled)
         self._pace_of: Callable[[identity.NodeIdentity], Pace | None] | None = None

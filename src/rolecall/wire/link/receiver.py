@@ -35,9 +35,10 @@ class BufferPool:
     before is still in it.
     """
 
-    __slots__ = ("_kept", "_since_s", "_used")
+    __slots__ = ("_kept", "_most_bytes", "_since_s", "_used")
 
-    def __init__(self) -> None:
+    def __init__(self, most_bytes: int | None = None) -> None:
+        self._most_bytes = most_bytes
         self._kept: tuple[_Buffer, ...] = ()
         self._used = False
         self._since_s = 0.0
@@ -49,7 +50,7 @@ class BufferPool:
 
     def take(self, size: int) -> memoryview[Any]:
         """Return so many bytes to be filled."""
-        if size < WORTH_BYTES:
+        if size < WORTH_BYTES or (self._most_bytes is not None and size > self._most_bytes):
             return np.empty(size, np.uint8).data
         self._used = True
         for buffer in self._kept:
