@@ -38,6 +38,7 @@ class Packet(msgspec.Struct, frozen=True):
 EVENTS_KEPT: Final = 100_000
 PACKETS_KEPT: Final = 100_000
 _ADDRESS: Final = re.compile(r"0x[0-9a-f]{6,}")
+_TRACEBACK: Final = "Traceback (most recent call last):"
 _ENDS: Final = struct.Struct("<II")
 _PACKET: Final = struct.Struct("<d8sQ")
 
@@ -71,6 +72,8 @@ class EventLog:
         event = LoggedEvent(now_s - self.began_s, node, kind, {name: _plain(facts[name]) for name in facts})
         packed = msgspec.msgpack.encode(event)
         self._events.append(packed)
+        if isinstance(text := event.facts.get("text"), str) and _TRACEBACK in text:  # its paths differ by machine
+            packed = msgspec.msgpack.encode((event.time_s, node, text.partition(_TRACEBACK)[0]))
         self._hash.update(packed)
 
     def ends(self, src: str, dst: str) -> bytes:

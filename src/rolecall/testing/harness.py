@@ -359,7 +359,7 @@ class Simulation:
 
     @property
     def digest(self) -> str:
-        """A hash of all events and packets so far: the same seed gives the same hash, in every process."""
+        """A hash of all events and packets so far: in a new loop of any process, a seed gives the same hash."""
         return self._log.digest
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import hashlib
 import opcode
 import signal
 import threading
@@ -13,6 +14,8 @@ from contextlib import contextmanager
 from functools import update_wrapper
 from types import TracebackType
 from typing import Any, Final, TypeGuard, TypeVar
+
+from msgspec.structs import replace
 
 from rolecall.core import errors
 from rolecall.core.disclosure import disclose, is_disclosed, withhold_message
@@ -161,7 +164,23 @@ def to_wire(error: BaseException, where: str) -> WireError:
     except BaseException as problem:  # of a class that has made something else of its attributes
         errors.pass_interrupt(problem)
         facts = {}
-    return fitting_error(f"{kind.__module__}:{kind.__qualname__}", message, facts, trace, where)
+    made = fitting_error(f"{kind.__module__}:{kind.__qualname__}", message, facts, trace, where)
+    return _replace_tracebacks(made, _deposit)
+
+
+def _replace_tracebacks(error: WireError, change: Callable[[dict[str, str], str], str]) -> WireError:
+    """In a simulation, exchange tracebacks and their keys, so that paths and source lines take no virtual time."""
+    if (kept := getattr(asyncio._get_running_loop(), "tracebacks", None)) is None:
+        return error
+    inner = error.facts.get("traceback")  # that of a `RemoteError`
+    facts = error.facts | {"traceback": change(kept, inner)} if inner and isinstance(inner, str) else error.facts
+    return replace(error, facts=facts, traceback=error.traceback and change(kept, error.traceback))
+
+
+def _deposit(kept: dict[str, str], text: str) -> str:
+    key = hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
+    kept[key] = text
+    return key
 
 
 def _withhold(error: BaseException, where: str) -> WireError:
@@ -205,6 +224,7 @@ def from_wire(error: WireError) -> Exception:
 
     Only types that are known here already are rebuilt: nothing is imported because a peer says so.
     """
+    error = _replace_tracebacks(error, lambda kept, key: kept.get(key, key))
     rebuilt = _rebuilt(error)
     if error.traceback and not isinstance(rebuilt, errors.RemoteError):
         add_note_once(rebuilt, f"raised by {error.where}; traceback there:\n{error.traceback}")

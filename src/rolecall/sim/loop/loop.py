@@ -80,6 +80,8 @@ class VirtualLoop(NumberingLoop):
             hint = "Use an earlier Python, or a later release of rolecall. The other engines run with it"
             raise ConfigError(f"Python {sys.version.split()[0]}", problem, hint=hint)
         patch_anyio(NumberingLoop, refuse)
+        self.tracebacks: dict[str, str] = {}
+        """The tracebacks of the errors that nodes have sent, by the keys that were sent in their place."""
         super().__init__()
         self.seed, self.threads = seed, threads
         self.explain: list[Callable[[], Sequence[str]]] = []
