@@ -68,7 +68,7 @@ def test_disclosed_cause_does_not_disclose_the_error_around_it(private, caplog):
 
 
 def test_allowed_services_exist():
-    assert declarations(PrivateAgent).channels.keys() >= SERVICES
+    assert declarations(PrivateAgent).channels.keys() >= SERVICES >= {"deliver_events", "roll_back", "snapshots"}
 
 
 def test_only_the_dead_letter_of_a_failed_save_leaves_and_without_its_text():

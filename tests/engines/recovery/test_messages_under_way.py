@@ -98,6 +98,58 @@ def test_rollback_drops_only_the_messages_of_the_abandoned_round(engine, ahead):
     assert history.states["b/role"].seen == [*range(16)]
 
 
+class Configuring(Feeder):
+    other: ConfiguredStage = rc.one()
+
+    async def setup(self):
+        await self.other.settings.put(1)
+
+
+class ConfiguredStage(Stage):
+    settings = rc.Inbox(int)
+
+    @rc.service
+    async def step(self) -> None:
+        self.state.step += len(self.settings.drain())
+        self.state.seen += [await self.batches.take() for _ in range(4)]
+
+
+def test_rollback_keeps_what_the_restarted_role_has_put_in_its_setup():
+    FAILING.add(5)
+    app = make_app(Configuring, ConfiguredStage, start="a/role.run")
+    state = run(app, on_failure="rerun", states=["b/role"]).states["b/role"]
+    assert (state.step, state.seen) == (2, [*range(16)])
+
+
+class Forwarding(rc.Role):
+    other: Stage = rc.one()
+
+    @rc.service
+    async def forward(self, batch: int) -> None:
+        await self.other.batches.put(batch)
+
+
+class Pipelining(rc.Role):
+    state = rc.State(Progress)
+    other: Forwarding = rc.one()
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        while self.state.step < 2:
+            await self.safe_point()
+            await self.other.forward(self.state.step)
+            fail_once(self.state.step)
+            self.state.step += 1
+
+
+def test_rollback_keeps_and_reports_the_messages_of_other_roles_which_may_not_send_them_again(caplog):
+    FAILING.add(0)
+    app = make_app(Pipelining, Forwarding, start="a/role.run")
+    app.roles["c"], app.relationships["b"] = {"role": rc.RoleSpec(Stage)}, {"other": "c/role"}
+    run(app, on_failure="rerun")
+    assert caplog.text.count("batches still has messages that b/role has put since") == 1
+
+
 class Taking(Stage):
     async def main(self):
         while len(self.state.seen) < 8:
@@ -149,6 +201,7 @@ class Emitter(rc.Role):
             fail_once(self.state.step)
             self.state.step += 1
             await self.models.emit(rc.Tensors({"w": np.full(self.size, self.state.step, np.float32)}))
+            self.log(step=self.state.step)
 
     @rc.task(resumable=True)
     async def run(self) -> None:
@@ -189,7 +242,48 @@ def test_event_in_transit_at_a_safe_point_survives_a_rollback():
 def test_events_that_take_too_long_are_reported(caplog):
     history = run(make_app(rc.RoleSpec(MainEmitter, {"steps": 8, "size": 1_000_000}), Handler, "3g"))
     assert len(history.states["b/role"].seen) < 8
-    assert "have not reached b/role" in caplog.text
+    assert caplog.text.count("have not reached their subscribers") == 1
+
+
+class Latest(rc.Role):
+    other: Emitter = rc.one()
+
+    @rc.on("other", Emitter.models, overflow="latest")
+    async def show(self, source: rc.RoleId, model: rc.Tensors) -> None: ...
+
+
+def test_subscriber_that_drops_events_anyway_delays_no_round(caplog):
+    emitter = rc.RoleSpec(Emitter, {"steps": 8, "size": 1_000_000})
+    history = run(make_app(emitter, Latest, "3g", start="a/role.run"), on_failure="rerun")
+    assert history.last("step") == 8 and history.metrics[-1].time_s < 5
+    assert "have not reached" not in caplog.text
+
+
+class Storing(Handler):
+    @rc.service(concurrent=True)
+    async def store(self, model: rc.Tensors) -> None: ...
+
+
+class Uploading(Emitter):
+    other: Storing = rc.one()
+
+    async def upload(self):
+        while True:
+            await self.other.store(rc.Tensors({"w": np.ones(500_000, np.float32)}))
+
+    async def main(self):
+        async with anyio.create_task_group() as tasks:
+            for _ in range(3):
+                tasks.start_soon(self.upload)
+            await self.emit_all()
+            tasks.cancel_scope.cancel()
+
+
+def test_checkpoint_does_not_wait_for_other_traffic_on_the_link_of_events(tmp_path, caplog):
+    app = make_app(rc.RoleSpec(Uploading, {"steps": 3}), Storing, "wan")
+    history = run(app, checkpoints=tmp_path, checkpoint_every=1)
+    assert history.states["b/role"].seen == [1, 2, 3] and history.metrics[-1].time_s < 5
+    assert "have not reached" not in caplog.text
 
 
 class Subscriber(rc.Role):

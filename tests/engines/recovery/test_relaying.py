@@ -297,6 +297,26 @@ async def test_what_waits_is_carried_together_and_in_order() -> None:
         assert "there" not in pair.here
 
 
+async def test_delivery_is_awaited_until_the_frames_have_been_carried() -> None:
+    async with anyio.create_task_group() as tasks:
+        pair, came = Pair(tasks), list[int]()
+        pair.here.open("there")
+        relay = pair.here._relays["there"]
+
+        async def wait() -> None:
+            await relay.delivered(CancelFrame(1))
+            came.append(len(pair.other.came))
+
+        relay.send(CancelFrame(1))
+        tasks.start_soon(wait)
+        await anyio.wait_all_tasks_blocked()
+        assert came == []
+        pair.gate.set()
+        await anyio.wait_all_tasks_blocked()
+        assert came == [1]
+        pair.here.close("there")
+
+
 async def test_too_much_is_refused_and_room_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rolecall.engines.node.relaying.WAITING_BYTES", 10)
     async with anyio.create_task_group() as tasks:

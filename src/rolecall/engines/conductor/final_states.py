@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, TypeAlias
+from collections.abc import Callable, Collection, Coroutine, Mapping
+from math import inf
+from typing import Any, Final, TypeAlias
 
 import anyio
 import anyio.to_thread
 
 from rolecall.app.population import samples_of
 from rolecall.core.declarations import declarations
+from rolecall.core.errors import list_some
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.connections import Connections
@@ -26,10 +28,23 @@ CallAll: TypeAlias = Callable[..., Coroutine[Any, Any, tuple[dict[str, Any], dic
 logger = logging.getLogger(__name__)
 
 
-async def deliver_events(run: RunState, call: CallAll, **options: Any) -> None:
+DELIVER_S: Final = 30.0
+STOPPING_S: Final = 5.0
+"""How long events in transit are waited for; less after a stop, since a scheduler's grace period may be running."""
+
+
+async def deliver_events(
+    run: RunState, call: CallAll, nodes: Collection[str] | None = None, within_s: float | None = None
+) -> None:
     """Wait for the events that are in transit, since neither their source's state nor their subscriber's has them."""
-    if run.has_own_events:
-        await call(Agent.deliver_events, **options)
+    if not run.has_own_events:
+        return
+    limit_s = min(STOPPING_S if run.stop.is_set() else DELIVER_S, inf if within_s is None else 0.8 * within_s)
+    answers, _ = await call(Agent.deliver_events, limit_s, nodes=nodes, deadline_s=within_s)  # snapshots report losses
+    if late := [role for found in answers.values() for role, has_arrived in found.items() if not has_arrived]:
+        problem = f"events of {list_some(sorted(late))} have not reached their subscribers within {limit_s:g} s"
+        cure = "Emit smaller or fewer events, or call a service instead"
+        run.warn_once(late[0], f"{problem}, so a saved or final state lacks them. {cure}")
 
 
 class FinalStates:

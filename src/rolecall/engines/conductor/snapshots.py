@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from functools import cached_property, partial
 from itertools import chain
 from typing import Final
@@ -11,7 +12,7 @@ from typing import Final
 import anyio
 
 from rolecall.app.structure import Relationships, calls
-from rolecall.core.declarations import declarations, declares_own_state, find_declaring_class
+from rolecall.core.declarations import declarations, declares_own_state, find_declaring_class, is_packaged_class
 from rolecall.core.errors import RoleLost, list_some
 from rolecall.core.ids import RoleId, matches
 from rolecall.core.randomness import is_packaged
@@ -132,13 +133,16 @@ class SnapshotKeeper:
                 return True
         had_mains = bool(self._places.mains)
         before = 0 if self._checkpointer is None else self._checkpointer.round
-        punctual = [other for other in driven if other not in self._late]
+        punctual, began_s = [other for other in driven if other not in self._late], anyio.current_time()
+        limit_s = max(WAIT_S, self._run.deadline_s) if self._run.deadline_s else None
         if punctual:
-            await deliver_events(self._run, self._members.call, nodes=[node, *punctual], deadline_s=self._limit_s)
+            with self._waiting():
+                await deliver_events(self._run, self._members.call, [node, *punctual], limit_s and limit_s / 2)
+        spent_s = anyio.current_time() - began_s if self._run.has_own_events else 0.0
         others = self._ask(punctual)
         own = await self._fetch([node])
         if others:
-            await self._wait_for(others)
+            await self._wait_for(others, limit_s and max(limit_s - spent_s, limit_s / 2))
         if own is None:
             return node in self._members.nodes
         unsettled = await self._list_unsettled(node, routine, is_start_call)
@@ -201,18 +205,18 @@ class SnapshotKeeper:
         """The role whose best model is kept with its snapshots, since that would be lost with its node."""
         return predict_model_role(self._run)
 
-    @property
-    def _limit_s(self) -> float | None:
-        return max(WAIT_S, self._run.deadline_s) if self._run.deadline_s else None
-
-    async def _wait_for(self, asked: dict[asyncio.Task[_Saved | None], list[str]]) -> None:
-        """Wait for the snapshots of some nodes as long as a round waits for a reply; name those that are late."""
-        limit_s = self._limit_s
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
         self._waits += 1
         try:
-            await asyncio.wait(asked, timeout=limit_s)
+            yield
         finally:
             self._waits -= 1
+
+    async def _wait_for(self, asked: dict[asyncio.Task[_Saved | None], list[str]], limit_s: float | None) -> None:
+        """Wait for the snapshots of some nodes as long as a round waits for a reply; name those that are late."""
+        with self._waiting():
+            await asyncio.wait(asked, timeout=limit_s)
         for task, nodes in asked.items():
             if not task.done():
                 self._late.update(nodes)
@@ -323,7 +327,7 @@ class SnapshotKeeper:
             living, followers = living - behind, driven - behind
             saved = self.take_for_restart(sorted(living))
             plan = {
-                other: ({each: saved.get(each) for each in roles if each in living},)
+                other: ({each: saved.get(each) for each in roles if each in living}, role)
                 for other, roles in self._places.roles.items()
                 if not living.isdisjoint(roles)
             }
@@ -355,7 +359,7 @@ class SnapshotKeeper:
                 driven = self._list_related(role, exposed) if role in mains else exposed & {role}
                 self._warn_of_rollback(role, driven, why)
             if receivers and role in mains:
-                again = "it puts messages into their inboxes again. Give each inbox a key=, such as the step"
+                again = "it repeats any messages to their inboxes. If it puts some, give the inbox a key="
                 self._warn_of_rollback(role, self._list_related(role, set(receivers) - {role}, with_mains=True), again)
 
     def _takes_in_order(self, role: RoleId) -> bool:
@@ -370,7 +374,7 @@ class SnapshotKeeper:
         """Warn of roles with state that were restarted while a user's start call went on, and so are behind it."""
         known, lost = self._run.roles, self._run.interrupted - self._started.keys() - self._places.mains.keys()
         self._run.interrupted.clear()
-        if lost and not is_packaged(known[driver].role_class):  # the packaged ones are made to go on without members
+        if lost and not is_packaged_class(known[driver].role_class):  # those are made to go on without members
             behind = [each for each in lost if declares_own_state(known[each].role_class)]
             self._warn_of_rollback(driver, behind, "the call went on while they returned to an earlier snapshot")
 

@@ -559,10 +559,14 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         return await super().commit_move(role, to)
 
     @service(allow="manager", concurrent=True)
-    async def deliver_events(self) -> None:
-        """Return when the events so far have reached their subscribers, whose states are about to be saved."""
+    async def deliver_events(self, limit_s: float) -> dict[RoleId, bool]:
+        """Wait until the events so far have reached their subscribers; return for each role whether they have."""
+        until_s, found = anyio.current_time() + limit_s, dict[RoleId, bool]()
         for instance in self._roles:
-            await instance.deliver_events()
+            with anyio.CancelScope(deadline=until_s) as scope:
+                await instance.deliver_events()
+            found[instance.id] = not scope.cancelled_caught
+        return found
 
     @service(allow="manager", concurrent=True)
     async def snapshots(
@@ -654,19 +658,20 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         await self._heard()
 
     @service(allow="manager", concurrent=True)
-    async def roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:
-        """Take living roles back to their snapshots; one without a snapshot becomes as it started."""
+    async def roll_back(self, saved: dict[RoleId, TypedValue | None], driver: RoleId) -> None:
+        """Take the living roles of `driver` back to their snapshots; one without a snapshot becomes as it started."""
         own = (each for each in self._roles if each.id in saved and declares_own_state(type(each.role)))
         ending = {each.id: calls for each in own if (calls := [c.released() for c in each.running if c.cancel_asked])}
         await self._roll_back(saved)
         if ending:  # the thread of a cancelled handler may still change an element
             await asyncio.wait([call for calls in ending.values() for call in calls], timeout=ABANDON_S)
             await self._roll_back({role: saved[role] for role in ending})
+        for instance in (each for each in self._roles if each.id in saved):
+            instance.roll_back_inboxes(driver)
 
     async def _roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:
-        for instance in (each for each in self._roles if each.id in saved):
-            instance.drop_later_messages()
-            if saved[instance.id] is None and not instance.is_dormant:
+        for instance in self._roles:
+            if instance.id in saved and saved[instance.id] is None and not instance.is_dormant:
                 await reset_state(instance)
         living = {instance.id for instance in self._roles}
         await self.restore_roles({role: value for role, value in saved.items() if value is not None and role in living})

@@ -283,6 +283,7 @@ def _encode_closed(role: RoleId, closed: ClosedRole) -> TypedValue | None:
 _FOR_CLOSED: Final[dict[str, Callable[[RoleId, ClosedRole], object]]] = {
     "summarize_states": _summarize_closed,
     "states": _encode_closed,
+    "deliver_events": lambda role, closed: None,
     "snapshots": lambda role, closed: closed.save(role, TypedValue.encoded),
 }
 """What these services of an agent return for a role whose node is dormant again."""

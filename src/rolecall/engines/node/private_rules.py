@@ -34,8 +34,8 @@ SERVICES: Final = COMMANDS | {
     # other nodes
     "bind", "dial", "end_holding", "lose_node", "lose_role", "ping", "place", "rebind", "relayed",
     # routines
-    "activity", "best_rounds", "continue_counting", "drain", "end_pauses", "finish", "go_on", "hold_at",
-    "routine_times", "start_mains", "summarize_states", "take_result", "verify",
+    "activity", "best_rounds", "continue_counting", "deliver_events", "drain", "end_pauses", "finish", "go_on",
+    "hold_at", "routine_times", "start_mains", "summarize_states", "take_result", "verify",
     # recovery; snapshots leave as references
     "end_role", "host_again", "pinned_roles", "restore_roles", "roll_back", "snapshots", "start_again",
 }  # fmt: skip

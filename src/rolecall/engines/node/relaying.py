@@ -105,8 +105,8 @@ class _Relay:
         self._bytes = 0
         self._wanting: list[Callable[[], None]] = []
         self._closed = False
-        self._news, self._idle = asyncio.Event(), asyncio.Event()
-        self._idle.set()
+        self._news, self._progress = asyncio.Event(), asyncio.Event()
+        self._queued = self._carried = 0
 
     def send(self, frame: Frame, segments: Sequence[Segment] = (), *, compress: bool = False) -> None:
         """Queue a frame; what is relayed is not compressed.
@@ -132,7 +132,7 @@ class _Relay:
             parcels[-1] = RelayedFrames(encode_frame(frame), parcels[-1].payload, is_split=True)
         self._parcels += parcels
         self._bytes += sum(len(piece) for parcel in parcels for piece in parcel.payload)
-        self._idle.clear()
+        self._queued += len(parcels)
         self._news.set()
 
     @property
@@ -147,9 +147,12 @@ class _Relay:
         """Call a function once, when there is room again after a `LinkOverflow`."""
         self._wanting.append(go_on)
 
-    async def delivered(self) -> None:
-        """Wait until all frames have been carried, or the relay is closed."""
-        await self._idle.wait()
+    async def delivered(self, like: Frame) -> None:
+        """Wait until the frames so far have been carried, or the relay is closed; all flows are in one order."""
+        queued = self._queued
+        while self._carried < queued and not self._closed:
+            self._progress.clear()
+            await self._progress.wait()
 
     def mark_lost(self, reason: str) -> None:
         """End the relay, and take the node for lost."""
@@ -157,8 +160,9 @@ class _Relay:
 
     async def waiting(self) -> list[RelayedFrames]:
         """Wait for batches; return some in order, or none when the relay is closed."""
+        self._carried = self._queued - len(self._parcels)  # it is called again when the last batches have arrived
+        self._progress.set()
         while not self._parcels and not self._closed:
-            self._idle.set()
             self._news.clear()
             await self._news.wait()
         count = size = 0
@@ -189,5 +193,5 @@ class _Relay:
         """End what waits."""
         self._closed = True
         self._parcels.clear()
-        self._idle.set()
+        self._progress.set()
         self._news.set()

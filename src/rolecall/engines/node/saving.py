@@ -111,7 +111,7 @@ class RoleStates:
                 continue
             snapshot = self.steps.take(instance)
             instance.warn_of_waiting(is_final=False)
-            instance.mark_messages()
+            instance.note_snapshot()
             has_state = snapshot.state is not None or snapshot.extra is not None
             if has_state or snapshot.draws or snapshot.elements or snapshot.attributes:
                 instance.was_saved = True

@@ -20,9 +20,17 @@ from rolecall.core.annotations import signature_of, type_name
 from rolecall.core.caching import cache_in_class
 from rolecall.core.channels import Bound, ChannelOptions, Inbox
 from rolecall.core.data_layout import NEEDS_FITTED
-from rolecall.core.declarations import declarations
+from rolecall.core.declarations import declarations, find_declaring_class
 from rolecall.core.endpoints import EventOverflow, GroupCall, SentMessage, Subscription, TaskHandle
-from rolecall.core.errors import CallerError, ConfigError, NotAllowed, RelationshipError, RolecallError, RoleLost
+from rolecall.core.errors import (
+    CallerError,
+    ConfigError,
+    NotAllowed,
+    RelationshipError,
+    RolecallError,
+    RoleLost,
+    list_some,
+)
 from rolecall.core.groups import Group, Within
 from rolecall.core.ids import RoleId
 from rolecall.core.on_use import OnUse
@@ -633,15 +641,19 @@ class RoleInstance(ElementOwner):
             for name in (call.target.name for call in self.running if call.items is not None):
                 warn_of_open_stream(type(self.role), name)
 
-    def mark_messages(self) -> None:
+    def note_snapshot(self) -> None:
         """Note which messages are in the inboxes at a snapshot."""
         for inbox in self._inboxes.values():
-            inbox.buffer.mark()
+            inbox.buffer.note_snapshot()
 
-    def drop_later_messages(self) -> None:
-        """Drop the messages that have come since the last snapshot, which rolled-back senders put again."""
-        for inbox in self._inboxes.values():
-            inbox.buffer.drop_unmarked()
+    def roll_back_inboxes(self, driver: RoleId) -> None:
+        """Drop the messages that a restarted start call will put again; whether other roles will is not known."""
+        for name, inbox in self._inboxes.items():
+            others = inbox.buffer.roll_back(driver)
+            if others and not is_packaged(find_declaring_class(type(self.role), name)):
+                text = f"{name} still has messages that {list_some(sorted(others))} has put since the snapshot"
+                cure = "If the repeated round puts them again, give the inbox a key=, or call a service instead"
+                self.node.log("warning", self.id, f"{text}. {cure}")
 
     async def deliver_events(self) -> None:
         """Wait until the events that the role has emitted are on the nodes of their subscribers."""

@@ -96,12 +96,12 @@ def _heard(future: asyncio.Future[None]) -> None:
 class _Entry(Generic[M]):
     """A message with its sender, its key and, while it waits for room, its sender's wait."""
 
-    __slots__ = ("admission", "bytes", "is_marked", "item", "key", "source")
+    __slots__ = ("admission", "bytes", "is_abandoned", "is_saved", "item", "key", "source")
 
     def __init__(self, source: RoleId, key: Hashable, item: M, size: int) -> None:
         self.source, self.key, self.item, self.bytes = source, key, item, size
         self.admission: asyncio.Future[None] | None = None
-        self.is_marked = False
+        self.is_saved = self.is_abandoned = False
 
     def let_go(self) -> None:
         """Let the sender go on."""
@@ -426,24 +426,31 @@ class BoundedQueue(Generic[M]):
         self._unpark()
         return [(entry.source, entry.item) for entry in drained]
 
-    def mark(self) -> None:
-        """Mark the items that are waiting now, for `drop_unmarked`."""
-        for entry in (*self._items, *self._parked):
-            entry.is_marked = True
+    # ------------------------------------------------------------------------------------------ rolling back
 
-    def drop_unmarked(self) -> None:
-        """Drop the items that have come since `mark`."""
-        for entry in [entry for entry in self._parked if not entry.is_marked]:
-            self._parked.remove(entry)
-            entry.let_go()
-        for entry in [entry for entry in self._items if not entry.is_marked]:
-            self._discard(entry)
+    def note_snapshot(self) -> None:
+        """Keep the items that are waiting now through a rollback."""
+        for entry in (*self._items, *self._parked):
+            entry.is_saved, entry.is_abandoned = True, False
+
+    def roll_back(self, driver: RoleId) -> set[RoleId]:
+        """Drop what `driver` has put between the last snapshot and its failure; return who else has put items since."""
+        later = [entry for entry in (*self._items, *self._parked) if not entry.is_saved]
+        for entry in (entry for entry in later if entry.source == driver and entry.is_abandoned):
+            if entry in self._parked:
+                self._parked.remove(entry)
+                entry.let_go()
+            else:
+                self._discard(entry)
         self._unpark()
+        return {entry.source for entry in later} - {driver}
 
     # ------------------------------------------------------------------------------------------ ending
 
     def mark_lost(self, source: RoleId | None, error: RoleLost) -> None:
         """Fail those who wait for an item of a source that is gone; None for those who wait for any."""
+        for entry in (*self._items, *self._parked):
+            entry.is_abandoned |= entry.source == source
         for receipt in self._receipts:
             waits = source in receipt.missing if source is not None else receipt.lacking
             if waits and receipt.future is not None and not receipt.future.done():

@@ -8,7 +8,6 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast
 
-import anyio
 import msgspec
 
 from rolecall.core import errors
@@ -30,8 +29,6 @@ T = TypeVar("T")
 
 SUBSCRIBE_S: Final = 5.0
 """How long entering a subscription waits for sources on other nodes, any of which may hang."""
-DELIVER_S: Final = 30.0
-"""How long a snapshot, or the end of a run, waits for the events of a topic that are in transit."""
 
 
 class Sink(Protocol):
@@ -207,15 +204,9 @@ class LocalTopic(TopicEnd[T], Generic[T]):
             sink.end()
 
     async def deliver(self) -> None:
-        """Wait until the events that have been sent are on the nodes of all subscribers, or warn."""
-        sink = None
-        with anyio.move_on_after(DELIVER_S):
-            for sink in list(self._sinks):
-                await sink.deliver()
-            return
-        problem = f"events of {self.name} have not reached {sink and sink.subscriber} within {DELIVER_S:g} s"
-        cure = "Emit smaller or fewer events, or call a service instead"
-        self._instance.node.log("warning", self.role, f"{problem}, so its saved or final state lacks them. {cure}")
+        """Wait until the events that have been sent are on the nodes of the subscribers that drop none."""
+        for sink in [sink for sink in self._sinks if sink.overflow == "wait"]:
+            await sink.deliver()
 
     def _held(self) -> list[HeldSink]:
         return [sink for sink in self._sinks if isinstance(sink, HeldSink)]

@@ -56,8 +56,8 @@ class Wire(Protocol):
     def when_room(self, go_on: Callable[[], None]) -> None:
         """Call a function once, when there is room again after a `LinkOverflow`."""
 
-    async def delivered(self) -> None:
-        """Wait until the other side has what was sent so far, or the link has ended."""
+    async def delivered(self, like: f.Frame) -> None:
+        """Wait until the other side has the frames in the flows of `like`, or the link has ended."""
 
     def mark_lost(self, reason: str) -> None:
         """End the link; `RemoteNodes.leave` follows."""
@@ -232,10 +232,10 @@ class PeerLinks:
         elif peer in self._links:
             self._links[peer].when_room(go_on)
 
-    async def wait_until_delivered(self, peer: str) -> None:
-        """Wait until a host has the frames that its link was given so far, or is lost."""
+    async def wait_until_delivered(self, peer: str, like: f.Frame) -> None:
+        """Wait until a host has the frames in the flows of `like`, or is lost."""
         if (link := self._links.get(peer)) is not None:
-            await link.delivered()
+            await link.delivered(like)
 
     def expect(self, asker: Any, peer: str, call_id: int = 0) -> int:
         """Route the answers to a request to `asker`; return the id of the request, a new one unless it has one."""

@@ -99,7 +99,8 @@ class RemoteSubscriber:
     async def deliver(self) -> None:
         """See `Sink`."""
         if self._has_sent:
-            await self._network.wait_until_delivered(self._peer)
+            self._has_sent = False
+            await self._network.wait_until_delivered(self._peer, self._event)
 
     def topic_moved(self) -> bool:
         """Follow a topic that stays on this host, as a local subscriber does; else end, and return True."""

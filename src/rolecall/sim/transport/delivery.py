@@ -40,8 +40,11 @@ class Transport(Protocol):
 def link_limits(limits: LinkLimits | None = None) -> LinkLimits:
     """Return link limits for simulated nodes: they share no memory, like machines, and need no sockets."""
     # Each idle client would keep a model. For smaller ones, the page faults of new buffers cost more than that.
-    limits = msgspec.structs.replace(limits or LinkLimits(), reused_bytes=16 << 20)
-    return msgspec.structs.replace(limits, shared_memory=None, links=maxsize, connections=maxsize, fixes_links=True)
+    limits = limits or LinkLimits()
+    reused_bytes = 16 << 20 if limits.reused_bytes is None else limits.reused_bytes
+    return msgspec.structs.replace(
+        limits, shared_memory=None, links=maxsize, connections=maxsize, fixes_links=True, reused_bytes=reused_bytes
+    )
 
 
 class PacketLog(Protocol):

@@ -225,9 +225,9 @@ class Link:
         """Wait until the other side has everything that was sent, or the link has ended."""
         await self._until(lambda: self.session.idle)
 
-    async def delivered(self) -> None:
-        """Like `acknowledged`, but without waiting for frames that are written later."""
-        await self.drained()
+    async def delivered(self, like: f.Frame) -> None:
+        """Like `acknowledged`, but only for the frames in the flows of `like`, so that other traffic may go on."""
+        await self._until(self.session.watch_flows(like))
         written = self.session.written
         await self._until(lambda: self.session.acknowledged >= written)
 

@@ -84,6 +84,13 @@ class Sender:
         """Number of entries that have been written, each counted once."""
         return self.acknowledged + len(self._in_flight) + len(self._again)
 
+    def watch_flows(self, like: f.Frame) -> Callable[[], bool]:
+        """Return a function that says whether the frames in the flows of `like` have been written."""
+        small, flows = self._small_written + len(self._small), flows_of(like)
+        return lambda: (
+            self._small_written >= small and (self._large is None or self._large.flows.keys().isdisjoint(flows))
+        )
+
     # ------------------------------------------------------------------------------------------------- queueing
 
     def send(
