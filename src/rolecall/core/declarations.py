@@ -167,11 +167,11 @@ def declares_own_state(role_class: type[Role]) -> bool:
     return any(isinstance(member, State | Element) for base in own for member in vars(base).values())
 
 
-def has_own_events(role_class: type[Role]) -> bool:
-    """Return whether a class of the user's declares a topic, or a handler of one, for a role."""
-    declared = declarations(role_class)
-    handlers = (name for name, marks in declared.handlers.items() if not all(mark.membership for mark in marks))
-    return not all(is_packaged(find_declaring_class(role_class, name)) for name in (*declared.topics, *handlers))
+def has_own_handler(role_class: type[Role]) -> bool:
+    """Return whether a class of the user's declares a handler of events for a role."""
+    declared = declarations(role_class).handlers
+    handlers = (name for name, marks in declared.items() if not all(mark.membership for mark in marks))
+    return not all(is_packaged(find_declaring_class(role_class, name)) for name in handlers)
 
 
 def find_declaring_class(role_class: type[Role], name: str) -> type:

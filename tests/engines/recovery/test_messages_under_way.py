@@ -74,9 +74,12 @@ class Feeder(rc.Role):
     state = rc.State(Progress)
     other: Stage = rc.one()
     ahead: int = rc.option(0)
+    fails_at: int = rc.option(-1)
 
     @rc.task(resumable=True)
     async def run(self) -> None:
+        if not self.state.step:  # here, since a worker process has its own set
+            FAILING.add(self.fails_at)
         for batch in range(0 if self.state.step else self.ahead):
             await self.other.batches.put(batch)
         while self.state.step < 4:
@@ -89,13 +92,21 @@ class Feeder(rc.Role):
 
 
 @pytest.mark.parametrize("ahead", [0, 2])
-@pytest.mark.parametrize("engine", ["sim", "local"])
+@pytest.mark.parametrize("engine", ["sim", "local", pytest.param("processes", marks=pytest.mark.integration)])
 def test_rollback_drops_only_the_messages_of_the_abandoned_round(engine, ahead):
-    FAILING.add(5)
-    app = make_app(rc.RoleSpec(Feeder, {"ahead": ahead}), Stage, start="a/role.run")
-    history = rc.run_sync(rc.with_policy(app, "rerun", backoff_s=0.01), engine=engine)
+    app = make_app(rc.RoleSpec(Feeder, {"ahead": ahead, "fails_at": 5}), Stage, start="a/role.run")
+    options = {"workers": 1} if engine == "processes" else {}
+    history = rc.run_sync(rc.with_policy(app, "rerun", backoff_s=0.01), engine=engine, **options)
     assert len(history.failures) == 1
     assert history.states["b/role"].seen == [*range(16)]
+
+
+def test_checkpoint_after_the_last_snapshot_keeps_no_message_through_a_rollback(tmp_path):
+    FAILING.add(5)
+    app = make_app(rc.RoleSpec(Feeder, {"ahead": 2}), Stage, start="a/role.run")
+    app = rc.with_policy(app, "rerun", snapshot_every=3)
+    seen = run(app, checkpoints=tmp_path, checkpoint_every=1, states=["b/role"]).states["b/role"].seen
+    assert seen == [*range(16)]
 
 
 class Configuring(Feeder):
@@ -257,6 +268,33 @@ def test_subscriber_that_drops_events_anyway_delays_no_round(caplog):
     history = run(make_app(emitter, Latest, "3g", start="a/role.run"), on_failure="rerun")
     assert history.last("step") == 8 and history.metrics[-1].time_s < 5
     assert "have not reached" not in caplog.text
+
+
+class Viewer(rc.Role):
+    other: Emitter = rc.one()
+
+    @rc.on("other", Emitter.models)
+    async def show(self, source: rc.RoleId, model: rc.Tensors) -> None:
+        self.log(shown=int(model["w"][0]))
+
+
+def test_subscriber_without_state_delays_no_round_and_still_gets_the_last_event():
+    emitter = rc.RoleSpec(Emitter, {"steps": 3, "size": 50_000})
+    history = run(make_app(emitter, Viewer, "3g", start="a/role.run"), on_failure="rerun")
+    stepped_s, shown_s = (
+        [each.time_s for each in history.metrics if name in each.values] for name in ("step", "shown")
+    )
+    assert len(shown_s) == 3 and stepped_s[-1] < shown_s[0]
+
+
+class Hurried(Emitter):
+    deadline_s: float = rc.option(4.0)
+
+
+def test_end_waits_for_an_event_that_was_too_slow_for_a_snapshot():
+    emitter = rc.RoleSpec(Hurried, {"steps": 1, "size": 200_000, "deadline_s": 4.0})
+    history = run(make_app(emitter, Handler, "3g", start="a/role.run"), on_failure="rerun")
+    assert history.states["b/role"].seen == [1]
 
 
 class Storing(Handler):

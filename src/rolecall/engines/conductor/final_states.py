@@ -37,14 +37,14 @@ async def deliver_events(
     run: RunState, call: CallAll, nodes: Collection[str] | None = None, within_s: float | None = None
 ) -> None:
     """Wait for the events that are in transit, since neither their source's state nor their subscriber's has them."""
-    if not run.has_own_events:
+    if not run.event_handlers:
         return
     limit_s = min(STOPPING_S if run.stop.is_set() else DELIVER_S, inf if within_s is None else 0.8 * within_s)
     answers, _ = await call(Agent.deliver_events, limit_s, nodes=nodes, deadline_s=within_s)  # snapshots report losses
     if late := [role for found in answers.values() for role, has_arrived in found.items() if not has_arrived]:
         problem = f"events of {list_some(sorted(late))} have not reached their subscribers within {limit_s:g} s"
-        cure = "Emit smaller or fewer events, or call a service instead"
-        run.warn_once(late[0], f"{problem}, so a saved or final state lacks them. {cure}")
+        cure = "If the subscribers are reachable, emit smaller or fewer events, or call a service instead"
+        run.warn_once(late[0], f"{problem}, so a saved or final state may lack them. {cure}")
 
 
 class FinalStates:

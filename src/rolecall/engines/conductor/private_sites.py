@@ -25,10 +25,11 @@ async def collect_snapshots(
     held: Iterable[TypedValue | None] = (),
 ) -> _Snapshots:
     """Return the snapshots of some nodes or of all, and the errors; `held` are earlier ones that are still needed."""
-    if not places.targets.private:
-        return await call(Agent.snapshots, nodes=nodes)
-    needed = list_keys(held) | (set() if run.checkpoints is None else run.checkpoints.list_site_keys())
-    return await call(Agent.snapshots, None, KeepRequest(places.run_id, purpose, sorted(needed)), nodes=nodes)
+    keep = None
+    if places.targets.private:
+        needed = list_keys(held) | (set() if run.checkpoints is None else run.checkpoints.list_site_keys())
+        keep = KeepRequest(places.run_id, purpose, sorted(needed))
+    return await call(Agent.snapshots, None, keep, purpose == "restart", nodes=nodes)
 
 
 def choose_model_role(

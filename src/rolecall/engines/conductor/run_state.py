@@ -18,7 +18,7 @@ from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, StopAfter, Topology
 from rolecall.app.structure import role_ids
 from rolecall.core import errors
-from rolecall.core.declarations import has_own_events
+from rolecall.core.declarations import has_own_handler
 from rolecall.core.error_kinds import describe_causes
 from rolecall.core.files import script_name
 from rolecall.core.ids import RoleId, select
@@ -324,9 +324,9 @@ class RunState:
         return self.deployed.roles_where(lambda found: not found.lockstep)
 
     @cached_property
-    def has_own_events(self) -> bool:
-        """Whether roles of the user's emit or handle events; packaged roles keep no state that depends on events."""
-        return any(has_own_events(role.role_class) for role in self.deployed.samples())
+    def event_handlers(self) -> set[type[Role]]:
+        """The role classes in which the user's code handles events."""
+        return set(filter(has_own_handler, {role.role_class for role in self.deployed.samples()}))
 
     @cached_property
     def deadline_s(self) -> float:

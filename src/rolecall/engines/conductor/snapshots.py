@@ -133,16 +133,14 @@ class SnapshotKeeper:
                 return True
         had_mains = bool(self._places.mains)
         before = 0 if self._checkpointer is None else self._checkpointer.round
-        punctual, began_s = [other for other in driven if other not in self._late], anyio.current_time()
         limit_s = max(WAIT_S, self._run.deadline_s) if self._run.deadline_s else None
-        if punctual:
+        if driven and not self._late and any(map(declares_own_state, self._run.event_handlers)):
             with self._waiting():
-                await deliver_events(self._run, self._members.call, [node, *punctual], limit_s and limit_s / 2)
-        spent_s = anyio.current_time() - began_s if self._run.has_own_events else 0.0
-        others = self._ask(punctual)
+                await deliver_events(self._run, self._members.call, [node, *driven], limit_s and limit_s / 2)
+        others = self._ask(other for other in driven if other not in self._late)
         own = await self._fetch([node])
         if others:
-            await self._wait_for(others, limit_s and max(limit_s - spent_s, limit_s / 2))
+            await self._wait_for(others, limit_s)
         if own is None:
             return node in self._members.nodes
         unsettled = await self._list_unsettled(node, routine, is_start_call)

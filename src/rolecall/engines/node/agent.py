@@ -570,12 +570,14 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
 
     @service(allow="manager", concurrent=True)
     async def snapshots(
-        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None
+        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None, is_for_restart: bool = False
     ) -> dict[RoleId, TypedValue]:
         """Return the snapshots of some roles or of all, except empty ones, once the conductor has all records.
 
         A private node keeps them as `keep` says, and returns references.
         """
+        if is_for_restart:
+            self._states.note_snapshots()
         found = await self._take_snapshots(roles, keep)
         await self._all_reported()
         return found

@@ -326,8 +326,10 @@ class HostedAgent(Agent):
 
     @service(allow="manager", concurrent=True)
     async def snapshots(
-        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None
+        self, roles: list[RoleId] | None = None, keep: KeepRequest | None = None, is_for_restart: bool = False
     ) -> dict[RoleId, TypedValue]:
+        if is_for_restart:
+            self._states.note_snapshots()
         return self._states.take_snapshots(roles)  # `call_nodes` waits for the records
 
     async def _report_activation(self, instance: RoleInstance, error: Exception | None) -> None:

@@ -98,6 +98,11 @@ class RoleStates:
         held = held or HeldModel.among({who: each.value for who, each in self.declared(with_failed=True).items()}, role)
         return None if held is None else await anyio.to_thread.run_sync(whole_model, held, elements)
 
+    def note_snapshots(self) -> None:
+        """Note that the roles are being saved for a rollback, which keeps the messages that wait now."""
+        for instance in list_roles(self._node):
+            instance.note_snapshot()
+
     def take_snapshots(self, roles: list[RoleId] | None) -> dict[RoleId, TypedValue]:
         """Return the encoded snapshots of some roles or of all, except of those that never had anything to save."""
         found: dict[RoleId, TypedValue] = {}
@@ -111,7 +116,6 @@ class RoleStates:
                 continue
             snapshot = self.steps.take(instance)
             instance.warn_of_waiting(is_final=False)
-            instance.note_snapshot()
             has_state = snapshot.state is not None or snapshot.extra is not None
             if has_state or snapshot.draws or snapshot.elements or snapshot.attributes:
                 instance.was_saved = True

@@ -650,7 +650,11 @@ class RoleInstance(ElementOwner):
         """Drop the messages that a restarted start call will put again; whether other roles will is not known."""
         for name, inbox in self._inboxes.items():
             others = inbox.buffer.roll_back(driver)
-            if others and not is_packaged(find_declaring_class(type(self.role), name)):
+            if (
+                others
+                and inbox.declaration.key is None
+                and not is_packaged(find_declaring_class(type(self.role), name))
+            ):
                 text = f"{name} still has messages that {list_some(sorted(others))} has put since the snapshot"
                 cure = "If the repeated round puts them again, give the inbox a key=, or call a service instead"
                 self.node.log("warning", self.id, f"{text}. {cure}")

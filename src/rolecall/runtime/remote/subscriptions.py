@@ -37,8 +37,8 @@ class RemoteSubscriber:
     """
 
     __slots__ = (
-        "_credit", "_ended", "_ends", "_event", "_has_sent", "_kept", "_network", "_peer", "capacity", "condition",
-        "overflow", "subscriber", "topic",
+        "_credit", "_delivered", "_ended", "_ends", "_event", "_kept", "_network", "_peer", "_sent", "capacity",
+        "condition", "overflow", "subscriber", "topic",
     )  # fmt: skip
 
     def __init__(self, network: PeerLinks, peer: str, frame: f.SubscribeFrame, ended: Callable[[], object]) -> None:
@@ -50,7 +50,8 @@ class RemoteSubscriber:
         self.overflow, self.capacity = frame.overflow, max(1, frame.capacity)
         where = typed_conditions(dict(frame.where), self.type, self.label)
         self.condition: Conditions | None = Conditions(where) if where else None
-        self._credit, self._ends, self._has_sent = WINDOW, False, False
+        self._credit, self._ends = WINDOW, False
+        self._sent = self._delivered = 0
         self._kept: list[_Kept] | None = None
 
     @property
@@ -98,9 +99,9 @@ class RemoteSubscriber:
 
     async def deliver(self) -> None:
         """See `Sink`."""
-        if self._has_sent:
-            self._has_sent = False
+        if (sent := self._sent) > self._delivered:
             await self._network.wait_until_delivered(self._peer, self._event)
+            self._delivered = sent
 
     def topic_moved(self) -> bool:
         """Follow a topic that stays on this host, as a local subscriber does; else end, and return True."""
@@ -158,7 +159,8 @@ class RemoteSubscriber:
         except LinkOverflow:
             self._network.when_room(self._peer, partial(self.grant, 0))
             return False
-        self._credit, self._has_sent = self._credit - 1, True
+        self._credit -= 1
+        self._sent += 1
         return True
 
 
