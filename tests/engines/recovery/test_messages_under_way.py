@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import rolecall as rc
+from rolecall.app.spec import StopAfter
 
 FAILING = set()
 
@@ -101,12 +102,52 @@ def test_rollback_drops_only_the_messages_of_the_abandoned_round(engine, ahead):
     assert history.states["b/role"].seen == [*range(16)]
 
 
+class LateFeeder(Feeder):
+    """Is two batches ahead, except at its first safe point."""
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        while self.state.step < 4:
+            await self.safe_point()
+            for batch in range(4 * self.state.step + 2 if self.state.step else 0, 4 * self.state.step + 6):
+                await self.other.batches.put(batch)
+            fail_once(self.state.step)
+            await self.other.step()
+            self.state.step += 1
+
+
 def test_checkpoint_after_the_last_snapshot_keeps_no_message_through_a_rollback(tmp_path):
-    FAILING.add(5)
-    app = make_app(rc.RoleSpec(Feeder, {"ahead": 2}), Stage, start="a/role.run")
+    FAILING.add(1)
+    app = make_app(LateFeeder, Stage, start="a/role.run")
     app = rc.with_policy(app, "rerun", snapshot_every=3)
     seen = run(app, checkpoints=tmp_path, checkpoint_every=1, states=["b/role"]).states["b/role"].seen
     assert seen == [*range(16)]
+
+
+class SingleStage(Stage):
+    @rc.service
+    async def step(self) -> None:
+        self.state.seen.append(await self.batches.take())
+
+
+class Prefetching(Feeder):
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        if not self.state.step:
+            await self.other.batches.put(0)
+        while self.state.step < 5:
+            await self.safe_point()
+            await self.other.step()
+            await self.other.batches.put(self.state.step + 1)
+            fail_once(self.state.step)
+            self.state.step += 1
+
+
+def test_rollback_drops_nothing_and_warns_if_a_message_of_the_snapshot_has_been_taken(caplog):
+    FAILING.add(2)
+    app = make_app(Prefetching, SingleStage, start="a/role.run")
+    assert len(run(app, on_failure="rerun", states=["b/role"]).states["b/role"].seen) == 5
+    assert caplog.text.count("batches lacks messages that were waiting at the snapshot") == 1
 
 
 class Configuring(Feeder):
@@ -243,11 +284,54 @@ def test_events_in_transit_arrive_before_a_checkpoint_and_before_the_end(network
     assert run(app(6), checkpoints=tmp_path, resume="last").states["b/role"].seen == [*range(1, 7)]
 
 
-def test_event_in_transit_at_a_safe_point_survives_a_rollback():
-    FAILING.add(4)
+@pytest.mark.parametrize("fails", [False, True])
+def test_rollback_warns_that_a_handler_with_state_may_miss_or_repeat_events(fails, caplog):
+    FAILING.update([4] if fails else [])
     history = run(make_app(Emitter, Handler, "wan", start="a/role.run"), on_failure="rerun")
-    assert len(history.failures) == 1
-    assert history.states["b/role"].seen == [*range(1, 13)]
+    assert len(history.failures) == caplog.text.count("b/role may differ from an undisturbed run") == fails
+    assert fails or history.states["b/role"].seen == [*range(1, 13)]
+
+
+def test_stop_shortens_all_waits_for_events_to_five_seconds(tmp_path):
+    ended_s = []
+
+    class Ending(Handler):
+        async def teardown(self):
+            ended_s.append(anyio.current_time())
+
+    async def note_and_stop(handle):
+        ended_s.append(anyio.current_time())
+        handle.stop.set()
+
+    app = make_app(rc.RoleSpec(MainEmitter, {"size": 3_000_000}), Ending, "3g")
+    run(app, note_and_stop, checkpoints=tmp_path, checkpoint_every=1)
+    assert 5 <= ended_s[1] - ended_s[0] < 7
+
+
+def test_routine_does_not_go_on_after_a_time_limit_while_events_are_in_transit():
+    app = make_app(rc.RoleSpec(MainEmitter, {"steps": 1_000, "size": 500_000}), Handler, "wan", until=StopAfter(5))
+    assert run(app).metrics[-1].time_s < 7
+
+
+class Reporting(Emitter):
+    async def main(self):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self.report)
+            for step in range(2):
+                await self.safe_point()
+                await anyio.sleep(1)
+                self.log(step=step)
+            tasks.cancel_scope.cancel()
+
+    async def report(self):
+        while True:
+            await self.models.emit(rc.Tensors({"w": np.ones(500_000, np.float32)}))
+            await anyio.sleep(0.1)
+
+
+def test_checkpoint_does_not_wait_for_events_that_are_emitted_later(tmp_path, caplog):
+    history = run(make_app(Reporting, Handler, "wan"), checkpoints=tmp_path, checkpoint_every=1)
+    assert history.metrics[-1].time_s < 20 and "have not reached" not in caplog.text
 
 
 def test_events_that_take_too_long_are_reported(caplog):
@@ -278,23 +362,18 @@ class Viewer(rc.Role):
         self.log(shown=int(model["w"][0]))
 
 
-def test_subscriber_without_state_delays_no_round_and_still_gets_the_last_event():
+class ViewerWithState(Viewer):
+    state = rc.State(Progress)
+
+
+@pytest.mark.parametrize("viewer", [Viewer, ViewerWithState])
+def test_subscriber_delays_no_round_and_still_gets_the_last_event(viewer):
     emitter = rc.RoleSpec(Emitter, {"steps": 3, "size": 50_000})
-    history = run(make_app(emitter, Viewer, "3g", start="a/role.run"), on_failure="rerun")
+    history = run(make_app(emitter, viewer, "3g", start="a/role.run"), on_failure="rerun")
     stepped_s, shown_s = (
         [each.time_s for each in history.metrics if name in each.values] for name in ("step", "shown")
     )
     assert len(shown_s) == 3 and stepped_s[-1] < shown_s[0]
-
-
-class Hurried(Emitter):
-    deadline_s: float = rc.option(4.0)
-
-
-def test_end_waits_for_an_event_that_was_too_slow_for_a_snapshot():
-    emitter = rc.RoleSpec(Hurried, {"steps": 1, "size": 200_000, "deadline_s": 4.0})
-    history = run(make_app(emitter, Handler, "3g", start="a/role.run"), on_failure="rerun")
-    assert history.states["b/role"].seen == [1]
 
 
 class Storing(Handler):

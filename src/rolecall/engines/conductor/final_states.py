@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Coroutine, Mapping
-from math import inf
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import anyio
@@ -18,7 +18,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.connections import Connections
 from rolecall.engines.conductor.model_role import started_roles
 from rolecall.engines.conductor.private_sites import choose_model_role
-from rolecall.engines.conductor.run_state import RunResult, RunState
+from rolecall.engines.conductor.run_state import RunResult, RunState, run_until
 from rolecall.engines.node.agent import Agent
 from rolecall.engines.node.models import StateSummary, params_of
 
@@ -29,20 +29,25 @@ logger = logging.getLogger(__name__)
 
 
 DELIVER_S: Final = 30.0
-STOPPING_S: Final = 5.0
-"""How long events in transit are waited for; less after a stop, since a scheduler's grace period may be running."""
+"""How long events in transit are waited for, unless the run is stopped."""
 
 
-async def deliver_events(
-    run: RunState, call: CallAll, nodes: Collection[str] | None = None, within_s: float | None = None
-) -> None:
+async def deliver_events(run: RunState, call: CallAll) -> None:
     """Wait for the events that are in transit, since neither their source's state nor their subscriber's has them."""
     if not run.event_handlers:
         return
-    limit_s = min(STOPPING_S if run.stop.is_set() else DELIVER_S, inf if within_s is None else 0.8 * within_s)
-    answers, _ = await call(Agent.deliver_events, limit_s, nodes=nodes, deadline_s=within_s)  # snapshots report losses
+    if not run.stop.is_set():
+        await run_until(partial(_deliver_within, run, call, DELIVER_S), run.stop)
+    if run.stop.is_set():
+        began_s = anyio.current_time()
+        await _deliver_within(run, call, run.delivery_left_s)
+        run.delivery_left_s = max(0.0, run.delivery_left_s - (anyio.current_time() - began_s))
+
+
+async def _deliver_within(run: RunState, call: CallAll, limit_s: float) -> None:
+    answers, _ = await call(Agent.deliver_events, limit_s)  # the calls that follow report lost nodes
     if late := [role for found in answers.values() for role, has_arrived in found.items() if not has_arrived]:
-        problem = f"events of {list_some(sorted(late))} have not reached their subscribers within {limit_s:g} s"
+        problem = f"events of {list_some(sorted(late))} have not reached their subscribers in time"
         cure = "If the subscribers are reachable, emit smaller or fewer events, or call a service instead"
         run.warn_once(late[0], f"{problem}, so a saved or final state may lack them. {cure}")
 
@@ -65,7 +70,7 @@ class FinalStates:
         models: dict[RoleId, StateSummary] = {}
         nodes: dict[RoleId, str] = {}
         private: set[RoleId] = set()
-        if not with_failed:
+        if not with_failed and not self._run.routines:  # after a time limit, they would go on meanwhile
             await deliver_events(self._run, self._call)
         summaries, failures = await self._call(Agent.summarize_states, with_failed)
         # A role that is being restarted may still have its initial state.

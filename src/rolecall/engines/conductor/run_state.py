@@ -106,6 +106,8 @@ class RunState:
         """The round of the last checkpoint that this run has written."""
         self.last_round_s: float | None = None
         """How long the last checkpoint of a stopped run waits for the end of the round, if not `DRAIN_S`."""
+        self.delivery_left_s = 5.0
+        """How much longer a stopped run waits for events in all; a scheduler's grace period may be running."""
         self.job: str | None = None
         """See `Checkpoint.job`."""
         self.disruption: str | None = None

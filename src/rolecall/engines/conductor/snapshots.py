@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable
 from functools import cached_property, partial
 from itertools import chain
 from typing import Final
@@ -18,7 +17,7 @@ from rolecall.core.ids import RoleId, matches
 from rolecall.core.randomness import is_packaged
 from rolecall.engines.background import wait_while_idle
 from rolecall.engines.conductor.checkpointer import Checkpointer
-from rolecall.engines.conductor.final_states import collect_best, deliver_events
+from rolecall.engines.conductor.final_states import collect_best
 from rolecall.engines.conductor.membership import Membership
 from rolecall.engines.conductor.model_role import predict_model_role, started_roles
 from rolecall.engines.conductor.private_sites import collect_snapshots
@@ -133,14 +132,10 @@ class SnapshotKeeper:
                 return True
         had_mains = bool(self._places.mains)
         before = 0 if self._checkpointer is None else self._checkpointer.round
-        limit_s = max(WAIT_S, self._run.deadline_s) if self._run.deadline_s else None
-        if driven and not self._late and any(map(declares_own_state, self._run.event_handlers)):
-            with self._waiting():
-                await deliver_events(self._run, self._members.call, [node, *driven], limit_s and limit_s / 2)
         others = self._ask(other for other in driven if other not in self._late)
         own = await self._fetch([node])
         if others:
-            await self._wait_for(others, limit_s)
+            await self._wait_for(others)
         if own is None:
             return node in self._members.nodes
         unsettled = await self._list_unsettled(node, routine, is_start_call)
@@ -203,18 +198,14 @@ class SnapshotKeeper:
         """The role whose best model is kept with its snapshots, since that would be lost with its node."""
         return predict_model_role(self._run)
 
-    @contextmanager
-    def _waiting(self) -> Iterator[None]:
+    async def _wait_for(self, asked: dict[asyncio.Task[_Saved | None], list[str]]) -> None:
+        """Wait for the snapshots of some nodes as long as a round waits for a reply; name those that are late."""
+        limit_s = max(WAIT_S, self._run.deadline_s) if self._run.deadline_s else None
         self._waits += 1
         try:
-            yield
+            await asyncio.wait(asked, timeout=limit_s)
         finally:
             self._waits -= 1
-
-    async def _wait_for(self, asked: dict[asyncio.Task[_Saved | None], list[str]], limit_s: float | None) -> None:
-        """Wait for the snapshots of some nodes as long as a round waits for a reply; name those that are late."""
-        with self._waiting():
-            await asyncio.wait(asked, timeout=limit_s)
         for task, nodes in asked.items():
             if not task.done():
                 self._late.update(nodes)
@@ -323,6 +314,7 @@ class SnapshotKeeper:
             behind = {each for each in driven if each in self._behind or not self._is_covered(each)}
             self._warn_of_rollback(role, behind, "they have no snapshot from the start of the round")
             living, followers = living - behind, driven - behind
+            self._warn_of_events(role, followers | {role})
             saved = self.take_for_restart(sorted(living))
             plan = {
                 other: ({each: saved.get(each) for each in roles if each in living}, role)
@@ -375,6 +367,14 @@ class SnapshotKeeper:
         if lost and not is_packaged_class(known[driver].role_class):  # those are made to go on without members
             behind = [each for each in lost if declares_own_state(known[each].role_class)]
             self._warn_of_rollback(driver, behind, "the call went on while they returned to an earlier snapshot")
+
+    def _warn_of_events(self, driver: RoleId, rolled_back: Iterable[RoleId]) -> None:
+        """Warn of roles with state and event handlers: waiting for their events would delay every round."""
+        if classes := set(filter(declares_own_state, self._run.event_handlers)):
+            known = self._run.roles
+            handling = [each for each in rolled_back if each in known and known[each].role_class in classes]
+            why = "events in transit are lost or repeated. Call a service where each one counts"
+            self._warn_of_rollback(driver, handling, why)
 
     def _warn_of_rollback(self, role: RoleId, left: Collection[RoleId], why: str) -> None:
         if left:

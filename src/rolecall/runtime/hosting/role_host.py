@@ -649,12 +649,13 @@ class RoleInstance(ElementOwner):
     def roll_back_inboxes(self, driver: RoleId) -> None:
         """Drop the messages that a restarted start call will put again; whether other roles will is not known."""
         for name, inbox in self._inboxes.items():
-            others = inbox.buffer.roll_back(driver)
-            if (
-                others
-                and inbox.declaration.key is None
-                and not is_packaged(find_declaring_class(type(self.role), name))
-            ):
+            is_own = not is_packaged(find_declaring_class(type(self.role), name))
+            if inbox.buffer.lacks_saved():  # without the later ones, the repeated round would wait forever
+                if is_own:
+                    text = f"{name} lacks messages that were waiting at the snapshot, and keeps later ones"
+                    cure = "For an exact rollback, put each message in the round that takes it"
+                    self.node.log("warning", self.id, f"{text}. {cure}")
+            elif (others := inbox.buffer.roll_back(driver)) and is_own and inbox.declaration.key is None:
                 text = f"{name} still has messages that {list_some(sorted(others))} has put since the snapshot"
                 cure = "If the repeated round puts them again, give the inbox a key=, or call a service instead"
                 self.node.log("warning", self.id, f"{text}. {cure}")

@@ -203,7 +203,7 @@ class BoundedQueue(Generic[M]):
         self._announced: dict[Callable[[bool], bool], _Announced] = {}
         self._distant_turn = True
         self._reserved: dict[Callable[[bool], bool], _Announced] = {}
-        self._reserved_bytes = 0
+        self._reserved_bytes = self._saved = 0
 
     def __len__(self) -> int:
         return len(self._items)
@@ -432,6 +432,11 @@ class BoundedQueue(Generic[M]):
         """Keep the items that are waiting now through a rollback."""
         for entry in (*self._items, *self._parked):
             entry.is_saved, entry.is_abandoned = True, False
+        self._saved = len(self._items) + len(self._parked)
+
+    def lacks_saved(self) -> bool:
+        """Return whether an item that was waiting at the last snapshot has been taken since."""
+        return sum(entry.is_saved for entry in (*self._items, *self._parked)) < self._saved
 
     def roll_back(self, driver: RoleId) -> set[RoleId]:
         """Drop what `driver` has put between the last snapshot and its failure; return who else has put items since."""

@@ -158,6 +158,11 @@ class LargeMessages:
         self.queued_bytes += message.size
         self.flows.update(message.flows)
 
+    def watch(self, flows: tuple[Flow, ...]) -> Callable[[], bool]:
+        """Return a function that says whether the messages so far in some flows have left the queue."""
+        last = next((each for each in reversed(self._messages) if any(flow in each.flows for flow in flows)), None)
+        return lambda: last is None or last not in self._messages
+
     # ------------------------------------------------------------------------------------------------- writing
 
     def ready(self, small_written: int) -> bool:

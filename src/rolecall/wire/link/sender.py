@@ -85,11 +85,10 @@ class Sender:
         return self.acknowledged + len(self._in_flight) + len(self._again)
 
     def watch_flows(self, like: f.Frame) -> Callable[[], bool]:
-        """Return a function that says whether the frames in the flows of `like` have been written."""
-        small, flows = self._small_written + len(self._small), flows_of(like)
-        return lambda: (
-            self._small_written >= small and (self._large is None or self._large.flows.keys().isdisjoint(flows))
-        )
+        """Return a function that says whether the frames so far in the flows of `like` have been written."""
+        small = self._small_written + len(self._small)
+        are_large_written = None if self._large is None else self._large.watch(flows_of(like))
+        return lambda: self._small_written >= small and (are_large_written is None or are_large_written())
 
     # ------------------------------------------------------------------------------------------------- queueing
 
