@@ -74,54 +74,65 @@ class Stage(rc.Role):
 class Feeder(rc.Role):
     state = rc.State(Progress)
     other: Stage = rc.one()
-    ahead: int = rc.option(0)
     fails_at: int = rc.option(-1)
 
     @rc.task(resumable=True)
     async def run(self) -> None:
         if not self.state.step:  # here, since a worker process has its own set
             FAILING.add(self.fails_at)
-        for batch in range(0 if self.state.step else self.ahead):
-            await self.other.batches.put(batch)
         while self.state.step < 4:
             await self.safe_point()
             for batch in range(4 * self.state.step, 4 * self.state.step + 4):
-                await self.other.batches.put(batch + self.ahead)
+                await self.other.batches.put(batch)
                 fail_once(batch)
             await self.other.step()
             self.state.step += 1
 
 
-@pytest.mark.parametrize("ahead", [0, 2])
 @pytest.mark.parametrize("engine", ["sim", "local", pytest.param("processes", marks=pytest.mark.integration)])
-def test_rollback_drops_only_the_messages_of_the_abandoned_round(engine, ahead):
-    app = make_app(rc.RoleSpec(Feeder, {"ahead": ahead, "fails_at": 5}), Stage, start="a/role.run")
+def test_rollback_warns_of_the_messages_of_the_abandoned_round(engine, caplog):
+    app = make_app(rc.RoleSpec(Feeder, {"fails_at": 5}), Stage, start="a/role.run")
     options = {"workers": 1} if engine == "processes" else {}
     history = rc.run_sync(rc.with_policy(app, "rerun", backoff_s=0.01), engine=engine, **options)
-    assert len(history.failures) == 1
-    assert history.states["b/role"].seen == [*range(16)]
+    assert history.states["b/role"].seen[:8] == [0, 1, 2, 3, 4, 5, 4, 5]
+    assert caplog.text.count("batches still has messages that have arrived since") == 1
 
 
-class LateFeeder(Feeder):
-    """Is two batches ahead, except at its first safe point."""
-
+class Ahead(Feeder):
     @rc.task(resumable=True)
     async def run(self) -> None:
-        while self.state.step < 4:
+        if not self.state.step:
+            await self.other.batches.put(0)
+        while self.state.step < 2:
             await self.safe_point()
-            for batch in range(4 * self.state.step + 2 if self.state.step else 0, 4 * self.state.step + 6):
-                await self.other.batches.put(batch)
             fail_once(self.state.step)
-            await self.other.step()
             self.state.step += 1
 
 
-def test_checkpoint_after_the_last_snapshot_keeps_no_message_through_a_rollback(tmp_path):
+def test_rollback_does_not_warn_of_an_inbox_that_is_as_at_the_snapshot(caplog):
     FAILING.add(1)
-    app = make_app(LateFeeder, Stage, start="a/role.run")
-    app = rc.with_policy(app, "rerun", snapshot_every=3)
-    seen = run(app, checkpoints=tmp_path, checkpoint_every=1, states=["b/role"]).states["b/role"].seen
-    assert seen == [*range(16)]
+    assert len(run(make_app(Ahead, Stage, start="a/role.run"), on_failure="rerun").failures) == 1
+    assert "batches still has" not in caplog.text and "batches lacks" not in caplog.text
+
+
+class KeyedStage(Stage):
+    batches = rc.Inbox(int, key=lambda batch: batch)
+
+    @rc.service
+    async def step(self) -> None:
+        first = len(self.state.seen)
+        self.state.seen += [await self.batches.take(batch) for batch in range(first, first + 4)]
+
+
+class KeyedFeeder(Feeder):
+    other: KeyedStage = rc.one()
+
+
+def test_inbox_with_keys_gives_the_undisturbed_result_after_a_rollback(caplog):
+    app = make_app(rc.RoleSpec(KeyedFeeder, {"fails_at": 5}), KeyedStage, start="a/role.run")
+    history = run(app, on_failure="rerun")
+    assert len(history.failures) == 1 and history.states["b/role"].seen == [*range(16)]
+    assert "batches still has" not in caplog.text
 
 
 class SingleStage(Stage):
@@ -143,34 +154,35 @@ class Prefetching(Feeder):
             self.state.step += 1
 
 
-def test_rollback_drops_nothing_and_warns_if_a_message_of_the_snapshot_has_been_taken(caplog):
+def test_rollback_warns_if_a_message_of_the_snapshot_has_been_taken(caplog):
     FAILING.add(2)
     app = make_app(Prefetching, SingleStage, start="a/role.run")
     assert len(run(app, on_failure="rerun", states=["b/role"]).states["b/role"].seen) == 5
     assert caplog.text.count("batches lacks messages that were waiting at the snapshot") == 1
 
 
-class Configuring(Feeder):
-    other: ConfiguredStage = rc.one()
+class Background(Feeder):
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        async with anyio.create_task_group() as tasks:
+            if not self.state.step:
+                tasks.start_soon(self.upload, 0)
+            while self.state.step < 4:
+                await self.safe_point()
+                await anyio.sleep(5)
+                fail_once(self.state.step)
+                await self.other.step()
+                self.state.step += 1
+                tasks.start_soon(self.upload, self.state.step)
 
-    async def setup(self):
-        await self.other.settings.put(1)
+    async def upload(self, batch):
+        await self.other.batches.put(batch)
 
 
-class ConfiguredStage(Stage):
-    settings = rc.Inbox(int)
-
-    @rc.service
-    async def step(self) -> None:
-        self.state.step += len(self.settings.drain())
-        self.state.seen += [await self.batches.take() for _ in range(4)]
-
-
-def test_rollback_keeps_what_the_restarted_role_has_put_in_its_setup():
-    FAILING.add(5)
-    app = make_app(Configuring, ConfiguredStage, start="a/role.run")
-    state = run(app, on_failure="rerun", states=["b/role"]).states["b/role"]
-    assert (state.step, state.seen) == (2, [*range(16)])
+def test_rollback_keeps_a_message_that_was_in_transit_at_the_snapshot():
+    FAILING.add(2)
+    app = make_app(Background, SingleStage, "wan", start="a/role.run")
+    assert run(app, on_failure="rerun", states=["b/role"]).states["b/role"].seen == [0, 1, 2, 3]
 
 
 class Forwarding(rc.Role):
@@ -199,7 +211,7 @@ def test_rollback_keeps_and_reports_the_messages_of_other_roles_which_may_not_se
     app = make_app(Pipelining, Forwarding, start="a/role.run")
     app.roles["c"], app.relationships["b"] = {"role": rc.RoleSpec(Stage)}, {"other": "c/role"}
     run(app, on_failure="rerun")
-    assert caplog.text.count("batches still has messages that b/role has put since") == 1
+    assert caplog.text.count("batches still has messages that have arrived since") == 1
 
 
 class Taking(Stage):
@@ -292,6 +304,22 @@ def test_rollback_warns_that_a_handler_with_state_may_miss_or_repeat_events(fail
     assert fails or history.states["b/role"].seen == [*range(1, 13)]
 
 
+@pytest.mark.parametrize(("steps", "every"), [(4, None), (1_000, 1), (1_000, 4)])
+def test_time_limit_shortens_all_waits_for_events_to_five_seconds(steps, every, tmp_path):
+    times_s = []
+
+    class Timed(Handler):
+        async def setup(self):
+            times_s.append(anyio.current_time())
+
+        teardown = setup
+
+    emitter = rc.RoleSpec(MainEmitter, {"steps": steps, "size": 3_000_000})
+    options = {"checkpoints": tmp_path, "checkpoint_every": every} if every else {}
+    run(make_app(emitter, Timed, "3g", until=StopAfter(5)), **options)
+    assert times_s[1] - times_s[0] < 5 + 5 + 3
+
+
 def test_stop_shortens_all_waits_for_events_to_five_seconds(tmp_path):
     ended_s = []
 
@@ -305,7 +333,7 @@ def test_stop_shortens_all_waits_for_events_to_five_seconds(tmp_path):
 
     app = make_app(rc.RoleSpec(MainEmitter, {"size": 3_000_000}), Ending, "3g")
     run(app, note_and_stop, checkpoints=tmp_path, checkpoint_every=1)
-    assert 5 <= ended_s[1] - ended_s[0] < 7
+    assert 5 <= round(ended_s[1] - ended_s[0], 6) < 7
 
 
 def test_routine_does_not_go_on_after_a_time_limit_while_events_are_in_transit():
@@ -370,6 +398,15 @@ class ViewerWithState(Viewer):
 def test_subscriber_delays_no_round_and_still_gets_the_last_event(viewer):
     emitter = rc.RoleSpec(Emitter, {"steps": 3, "size": 50_000})
     history = run(make_app(emitter, viewer, "3g", start="a/role.run"), on_failure="rerun")
+    stepped_s, shown_s = (
+        [each.time_s for each in history.metrics if name in each.values] for name in ("step", "shown")
+    )
+    assert len(shown_s) == 3 and stepped_s[-1] < shown_s[0]
+
+
+def test_subscriber_without_state_delays_no_checkpoint(tmp_path):
+    app = make_app(rc.RoleSpec(MainEmitter, {"steps": 3, "size": 50_000}), Viewer, "3g")
+    history = run(app, checkpoints=tmp_path, checkpoint_every=1)
     stepped_s, shown_s = (
         [each.time_s for each in history.metrics if name in each.values] for name in ("step", "shown")
     )

@@ -448,7 +448,8 @@ class Checkpointer:
         """Return what all roles go on from, and the model; log why there is no checkpoint now."""
         try:
             async with self._places.at_rest():
-                await deliver_events(self._run, self._call)
+                if self._run.handlers_with_state:
+                    await deliver_events(self._run, self._call)
                 taken = await self._take()
         except RolecallError as error:
             self._report_unsaved(str(error))

@@ -29,16 +29,15 @@ logger = logging.getLogger(__name__)
 
 
 DELIVER_S: Final = 30.0
-"""How long events in transit are waited for, unless the run is stopped."""
+"""How long events in transit are waited for, unless the run is stopped or past its time limit."""
 
 
 async def deliver_events(run: RunState, call: CallAll) -> None:
     """Wait for the events that are in transit, since neither their source's state nor their subscriber's has them."""
-    if not run.event_handlers:
-        return
-    if not run.stop.is_set():
-        await run_until(partial(_deliver_within, run, call, DELIVER_S), run.stop)
-    if run.stop.is_set():
+    ends = run.stop, run.timed_out
+    if not any(end.is_set() for end in ends):
+        await run_until(partial(_deliver_within, run, call, DELIVER_S), *ends)
+    if any(end.is_set() for end in ends):
         began_s = anyio.current_time()
         await _deliver_within(run, call, run.delivery_left_s)
         run.delivery_left_s = max(0.0, run.delivery_left_s - (anyio.current_time() - began_s))
@@ -70,7 +69,7 @@ class FinalStates:
         models: dict[RoleId, StateSummary] = {}
         nodes: dict[RoleId, str] = {}
         private: set[RoleId] = set()
-        if not with_failed and not self._run.routines:  # after a time limit, they would go on meanwhile
+        if self._run.event_handlers and not with_failed and not self._run.routines:  # they would go on meanwhile
             await deliver_events(self._run, self._call)
         summaries, failures = await self._call(Agent.summarize_states, with_failed)
         # A role that is being restarted may still have its initial state.

@@ -18,7 +18,7 @@ from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, StopAfter, Topology
 from rolecall.app.structure import role_ids
 from rolecall.core import errors
-from rolecall.core.declarations import has_own_handler
+from rolecall.core.declarations import declarations, declares_own_state, has_own_handler
 from rolecall.core.error_kinds import describe_causes
 from rolecall.core.files import script_name
 from rolecall.core.ids import RoleId, select
@@ -107,7 +107,8 @@ class RunState:
         self.last_round_s: float | None = None
         """How long the last checkpoint of a stopped run waits for the end of the round, if not `DRAIN_S`."""
         self.delivery_left_s = 5.0
-        """How much longer a stopped run waits for events in all; a scheduler's grace period may be running."""
+        """How much longer the run waits for events in all after a stop or its time limit."""
+        self.timed_out = anyio.Event()
         self.job: str | None = None
         """See `Checkpoint.job`."""
         self.disruption: str | None = None
@@ -331,6 +332,11 @@ class RunState:
         return set(filter(has_own_handler, {role.role_class for role in self.deployed.samples()}))
 
     @cached_property
+    def handlers_with_state(self) -> set[type[Role]]:
+        """Those of `event_handlers` whose snapshots may depend on the events."""
+        return {each for each in self.event_handlers if declarations(each).state or declares_own_state(each)}
+
+    @cached_property
     def deadline_s(self) -> float:
         """The longest option `deadline_s` of any role, or 0."""
         given = (role.options.get("deadline_s") for role in self.deployed.samples())
@@ -479,8 +485,10 @@ class RunState:
         """Wait until the application ends, by itself, by its failure, or because it is stopped."""
         until = self.app.until
         quiet = [self._quiet] if until == "all-returned" else []
-        with anyio.move_on_after(until.seconds if isinstance(until, StopAfter) else None):
+        with anyio.move_on_after(until.seconds if isinstance(until, StopAfter) else None) as scope:
             await run_until(anyio.sleep_forever, self.stop, self.failed, *quiet)
+        if scope.cancelled_caught:
+            self.timed_out.set()
 
     @property
     def stopped(self) -> bool:

@@ -317,7 +317,7 @@ class SnapshotKeeper:
             self._warn_of_events(role, followers | {role})
             saved = self.take_for_restart(sorted(living))
             plan = {
-                other: ({each: saved.get(each) for each in roles if each in living}, role)
+                other: ({each: saved.get(each) for each in roles if each in living},)
                 for other, roles in self._places.roles.items()
                 if not living.isdisjoint(roles)
             }
@@ -370,7 +370,7 @@ class SnapshotKeeper:
 
     def _warn_of_events(self, driver: RoleId, rolled_back: Iterable[RoleId]) -> None:
         """Warn of roles with state and event handlers: waiting for their events would delay every round."""
-        if classes := set(filter(declares_own_state, self._run.event_handlers)):
+        if classes := self._run.handlers_with_state:
             known = self._run.roles
             handling = [each for each in rolled_back if each in known and known[each].role_class in classes]
             why = "events in transit are lost or repeated. Call a service where each one counts"

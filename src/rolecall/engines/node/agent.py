@@ -660,8 +660,8 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
         await self._heard()
 
     @service(allow="manager", concurrent=True)
-    async def roll_back(self, saved: dict[RoleId, TypedValue | None], driver: RoleId) -> None:
-        """Take the living roles of `driver` back to their snapshots; one without a snapshot becomes as it started."""
+    async def roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:
+        """Take living roles back to their snapshots; one without a snapshot becomes as it started."""
         own = (each for each in self._roles if each.id in saved and declares_own_state(type(each.role)))
         ending = {each.id: calls for each in own if (calls := [c.released() for c in each.running if c.cancel_asked])}
         await self._roll_back(saved)
@@ -669,7 +669,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
             await asyncio.wait([call for calls in ending.values() for call in calls], timeout=ABANDON_S)
             await self._roll_back({role: saved[role] for role in ending})
         for instance in (each for each in self._roles if each.id in saved):
-            instance.roll_back_inboxes(driver)
+            instance.warn_of_changed_inboxes()
 
     async def _roll_back(self, saved: dict[RoleId, TypedValue | None]) -> None:
         for instance in self._roles:

@@ -99,7 +99,7 @@ class RoleStates:
         return None if held is None else await anyio.to_thread.run_sync(whole_model, held, elements)
 
     def note_snapshots(self) -> None:
-        """Note that the roles are being saved for a rollback, which keeps the messages that wait now."""
+        """Note that the roles are being saved for a rollback, which compares their inboxes with what they hold now."""
         for instance in list_roles(self._node):
             instance.note_snapshot()
 

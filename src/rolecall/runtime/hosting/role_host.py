@@ -22,15 +22,7 @@ from rolecall.core.channels import Bound, ChannelOptions, Inbox
 from rolecall.core.data_layout import NEEDS_FITTED
 from rolecall.core.declarations import declarations, find_declaring_class
 from rolecall.core.endpoints import EventOverflow, GroupCall, SentMessage, Subscription, TaskHandle
-from rolecall.core.errors import (
-    CallerError,
-    ConfigError,
-    NotAllowed,
-    RelationshipError,
-    RolecallError,
-    RoleLost,
-    list_some,
-)
+from rolecall.core.errors import CallerError, ConfigError, NotAllowed, RelationshipError, RolecallError, RoleLost
 from rolecall.core.groups import Group, Within
 from rolecall.core.ids import RoleId
 from rolecall.core.on_use import OnUse
@@ -646,18 +638,19 @@ class RoleInstance(ElementOwner):
         for inbox in self._inboxes.values():
             inbox.buffer.note_snapshot()
 
-    def roll_back_inboxes(self, driver: RoleId) -> None:
-        """Drop the messages that a restarted start call will put again; whether other roles will is not known."""
+    def warn_of_changed_inboxes(self) -> None:
+        """Warn of a user's inboxes at a rollback; nothing is dropped, since not every message may be put again."""
         for name, inbox in self._inboxes.items():
-            is_own = not is_packaged(find_declaring_class(type(self.role), name))
-            if inbox.buffer.lacks_saved():  # without the later ones, the repeated round would wait forever
-                if is_own:
-                    text = f"{name} lacks messages that were waiting at the snapshot, and keeps later ones"
-                    cure = "For an exact rollback, put each message in the round that takes it"
-                    self.node.log("warning", self.id, f"{text}. {cure}")
-            elif (others := inbox.buffer.roll_back(driver)) and is_own and inbox.declaration.key is None:
-                text = f"{name} still has messages that {list_some(sorted(others))} has put since the snapshot"
-                cure = "If the repeated round puts them again, give the inbox a key=, or call a service instead"
+            if is_packaged(find_declaring_class(type(self.role), name)):
+                continue
+            taken, later = inbox.buffer.compare_with_snapshot()
+            if taken:
+                text = f"{name} lacks messages that were waiting at the snapshot"
+                cure = "For an exact rollback, put each message in the round that takes it"
+                self.node.log("warning", self.id, f"{text}. {cure}")
+            if later and inbox.declaration.key is None:
+                text = f"{name} still has messages that have arrived since the snapshot"
+                cure = "If the repeated round puts them again, take them by a key=, or call a service instead"
                 self.node.log("warning", self.id, f"{text}. {cure}")
 
     async def deliver_events(self) -> None:

@@ -96,12 +96,12 @@ def _heard(future: asyncio.Future[None]) -> None:
 class _Entry(Generic[M]):
     """A message with its sender, its key and, while it waits for room, its sender's wait."""
 
-    __slots__ = ("admission", "bytes", "is_abandoned", "is_saved", "item", "key", "source")
+    __slots__ = ("admission", "bytes", "is_saved", "item", "key", "source")
 
     def __init__(self, source: RoleId, key: Hashable, item: M, size: int) -> None:
         self.source, self.key, self.item, self.bytes = source, key, item, size
         self.admission: asyncio.Future[None] | None = None
-        self.is_saved = self.is_abandoned = False
+        self.is_saved = False
 
     def let_go(self) -> None:
         """Let the sender go on."""
@@ -429,33 +429,20 @@ class BoundedQueue(Generic[M]):
     # ------------------------------------------------------------------------------------------ rolling back
 
     def note_snapshot(self) -> None:
-        """Keep the items that are waiting now through a rollback."""
+        """Mark the items that are waiting now."""
         for entry in (*self._items, *self._parked):
-            entry.is_saved, entry.is_abandoned = True, False
+            entry.is_saved = True
         self._saved = len(self._items) + len(self._parked)
 
-    def lacks_saved(self) -> bool:
-        """Return whether an item that was waiting at the last snapshot has been taken since."""
-        return sum(entry.is_saved for entry in (*self._items, *self._parked)) < self._saved
-
-    def roll_back(self, driver: RoleId) -> set[RoleId]:
-        """Drop what `driver` has put between the last snapshot and its failure; return who else has put items since."""
-        later = [entry for entry in (*self._items, *self._parked) if not entry.is_saved]
-        for entry in (entry for entry in later if entry.source == driver and entry.is_abandoned):
-            if entry in self._parked:
-                self._parked.remove(entry)
-                entry.let_go()
-            else:
-                self._discard(entry)
-        self._unpark()
-        return {entry.source for entry in later} - {driver}
+    def compare_with_snapshot(self) -> tuple[int, int]:
+        """Return how many items of the last snapshot have been taken, and how many later ones are waiting."""
+        kept = sum(entry.is_saved for entry in (*self._items, *self._parked))
+        return self._saved - kept, len(self._items) + len(self._parked) - kept
 
     # ------------------------------------------------------------------------------------------ ending
 
     def mark_lost(self, source: RoleId | None, error: RoleLost) -> None:
         """Fail those who wait for an item of a source that is gone; None for those who wait for any."""
-        for entry in (*self._items, *self._parked):
-            entry.is_abandoned |= entry.source == source
         for receipt in self._receipts:
             waits = source in receipt.missing if source is not None else receipt.lacking
             if waits and receipt.future is not None and not receipt.future.done():
