@@ -115,6 +115,24 @@ def test_rollback_does_not_warn_of_an_inbox_that_is_as_at_the_snapshot(caplog):
     assert "batches still has" not in caplog.text and "batches lacks" not in caplog.text
 
 
+class Once(Feeder):
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        while self.state.step < 2:
+            await self.safe_point()
+            if not self.state.step:
+                await self.other.batches.put(0)
+            fail_once(self.state.step)
+            self.state.step += 1
+
+
+def test_rollback_compares_an_inbox_with_the_snapshot_and_not_with_a_later_checkpoint(tmp_path, caplog):
+    FAILING.add(1)
+    app = rc.with_policy(make_app(Once, Stage, start="a/role.run"), "rerun", snapshot_every=3)
+    run(app, checkpoints=tmp_path, checkpoint_every=1)
+    assert caplog.text.count("batches still has messages that have arrived since") == 1
+
+
 class KeyedStage(Stage):
     batches = rc.Inbox(int, key=lambda batch: batch)
 
