@@ -128,6 +128,15 @@ def test_the_allocation_lands_within_the_tolerance():
     assert sizes == {2, 4, 8, 16}
 
 
+@pytest.mark.parametrize(
+    ("options", "size"), [({}, 1), ({"batch_sizes": [2, 4, 8, 16, 32, 64]}, 1), ({"batch_sizes": [8]}, 8)]
+)
+def test_a_batch_size_of_one_changes_only_to_sizes_that_were_asked_for(options, size):
+    allocator, state, measured = Allocator(**options), AllocationState({"b": 10.0, "c": 10.0}), timing(800, 100, 1)
+    assert allocator.record(state, "a", measured, "abc")
+    assert allocator.choose(state, "a", measured, batch_size=1, available=100).batch_size == size
+
+
 def test_the_batch_size_returns_where_it_makes_no_difference_to_the_time():
     loads = allocate(Allocator(), lambda load: load.shard_size / 1000, rounds=6)
     assert loads[0] == WorkerLoad(5000, 8) and loads[-2:] == [WorkerLoad(5000, 16)] * 2

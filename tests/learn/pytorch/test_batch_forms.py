@@ -185,8 +185,18 @@ def test_samples_of_different_sizes_are_partitioned_by_label():
 def test_samples_of_different_sizes_train_in_other_families(builder):
     loader, net = DataLoader(Sequences(), 1), nn.Sequential(Pooled(3, 4), nn.Linear(4, 2))
     given = {fedrep: {}, hermes: {"test": loader, "gate": False, "shard_memory": 0.5}}.get(builder, {"test": loader})
-    history = rc.run_sync(builder.app(net, loader, clients=2, rounds=8, **given), seed=1)
+    history = rc.run_sync(builder.app(net, loader, clients=2, rounds=8, **given), engine="sim", seed=1)
     assert history.last("accuracy" if given else "client_accuracy") == 1
+
+
+@pytest.mark.parametrize("data_server", [True, False])
+@pytest.mark.parametrize("collate_fn", [None, lambda rows: (rows[0][0][None], torch.tensor([rows[0][1]]))])
+def test_hermes_keeps_a_stragglers_batches_of_one_sample(data_server, collate_fn):
+    loader = DataLoader(Sequences(), 1, collate_fn=collate_fn)
+    given = {"clients": 3, "devices": [1, 1, 0.1], "rounds": 40, "gate": False, "data_server": data_server}
+    history = rc.run_sync(hermes.app(Pooled(3, 2), loader, test=loader, **given), engine="sim", seed=1)
+    assert history.last("shard_size", "client3/trainer") == 2
+    assert {each.values["batch_size"] for each in history.metrics if "batch_size" in each.values} == {1}
 
 
 def test_samples_of_different_sizes_in_one_batch_are_told_of_the_loader():

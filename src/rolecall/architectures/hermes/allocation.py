@@ -75,6 +75,7 @@ class Allocator:
     Args:
         tolerance: how far a round time may be from the target, as a fraction of it.
         batch_sizes: the candidates in addition to the builder's `batch_size`. With `()`, only shard sizes change.
+            The default candidates do not apply to a `batch_size` of 1, whose samples may not fit in one batch.
         max_shard_size: a limit for all workers' shards. The builder's `shard_memory` sets one for each worker.
         freeze_target: compute the median once, when all workers have reported, as the authors' code does. With False
             it follows the latest times.
@@ -126,5 +127,6 @@ class Allocator:
             misses = int(abs(shard_size * sample_s - target_s) / (self.tolerance * target_s))
             return misses, abs(math.log(size / batch_size)), WorkerLoad(shard_size, size)
 
-        sizes = [batch_size, *(size for size in self.batch_sizes if size <= most)]
+        is_fixed = batch_size == 1 and tuple(self.batch_sizes) == Allocator.batch_sizes
+        sizes = [batch_size, *(size for size in self.batch_sizes if size <= most and not is_fixed)]
         return min(map(fit, sizes), key=lambda found: found[:2])[2]
