@@ -258,6 +258,21 @@ def test_restart_of_a_main_routine_warns_that_its_messages_are_sent_again(caplog
     assert "b/role may differ from an undisturbed run" in caplog.text
 
 
+class StartedPutting(Putting):
+    main = rc.Role.main
+
+    @rc.task(resumable=True)
+    async def run(self) -> None:
+        await Putting.main(self)
+
+
+def test_rollback_warns_that_a_role_with_a_main_routine_gets_messages_again(caplog):
+    FAILING.add(4)
+    history = run(make_app(StartedPutting, Taking, start="a/role.run"), on_failure="rerun")
+    assert history.states["b/role"].seen == [0, 1, 2, 3, 4, 3, 4, 5]
+    assert caplog.text.count("it repeats any messages to their inboxes") == 1
+
+
 def test_deadlock_is_reported_although_snapshots_are_taken_regularly():
     async def main():
         async with rc.simulation(make_app(Taking, Taking), on_failure="rerun") as sim:
@@ -320,6 +335,64 @@ def test_rollback_warns_that_a_handler_with_state_may_miss_or_repeat_events(fail
     history = run(make_app(Emitter, Handler, "wan", start="a/role.run"), on_failure="rerun")
     assert len(history.failures) == caplog.text.count("b/role may differ from an undisturbed run") == fails
     assert fails or history.states["b/role"].seen == [*range(1, 13)]
+
+
+class BusyHandler(Handler):
+    async def main(self):
+        await anyio.sleep(5)
+
+
+@pytest.mark.parametrize("handler", [Handler, BusyHandler])
+@pytest.mark.parametrize(("emitter", "start"), [(MainEmitter, {}), (Emitter, {"start": "a/role.run"})])
+def test_restart_of_any_routine_warns_once_of_a_handler_with_state(emitter, start, handler, caplog):
+    FAILING.add(4)
+    run(make_app(emitter, handler, **start), on_failure="rerun")
+    assert caplog.text.count("events in transit are lost or repeated") == 1
+
+
+class Failing(rc.Role):
+    async def main(self):
+        fail_once(4)
+
+
+class HelpedHandler(BusyHandler):
+    helper: Failing = rc.one()
+
+
+@pytest.mark.parametrize(
+    ("failing", "handler", "related"), [(MainEmitter, BusyHandler, {}), (Failing, HelpedHandler, {"helper": "c/role"})]
+)
+def test_restart_does_not_warn_of_a_handler_that_gets_no_events_from_the_role(failing, handler, related, caplog):
+    FAILING.add(4)
+    app = make_app(Emitter, handler)
+    app.roles["c"] = {"role": rc.RoleSpec(failing)}
+    app.relationships["b"] |= related
+    assert len(run(app, on_failure="rerun").failures) == 1
+    assert "events in transit" not in caplog.text
+
+
+class Passing(rc.Role):
+    other: Emitter = rc.one()
+    models = rc.Topic(rc.Tensors)
+
+    @rc.on("other", Emitter.models)
+    async def pass_on(self, source: rc.RoleId, model: rc.Tensors) -> None:
+        await self.models.emit(model)
+
+
+class LastHandler(Handler):
+    other: Passing = rc.one()
+
+
+@pytest.mark.parametrize("network", ["lan", "wan"])
+def test_events_that_a_handler_passes_on_arrive_before_a_checkpoint_and_before_the_end(network, tmp_path):
+    def seen(steps, **options):
+        app = make_app(rc.RoleSpec(MainEmitter, {"steps": steps, "size": 500_000}), Passing, network)
+        app.roles["c"], app.relationships["c"] = {"role": rc.RoleSpec(LastHandler)}, {"other": "b/role"}
+        return run(app, states=["c/role"], **options).states["c/role"].seen
+
+    assert seen(3) == seen(3, checkpoints=tmp_path) == [1, 2, 3]
+    assert seen(6, checkpoints=tmp_path, resume="last") == [*range(1, 7)]
 
 
 @pytest.mark.parametrize(("steps", "every"), [(4, None), (1_000, 1), (1_000, 4)])
@@ -429,6 +502,15 @@ def test_subscriber_without_state_delays_no_checkpoint(tmp_path):
         [each.time_s for each in history.metrics if name in each.values] for name in ("step", "shown")
     )
     assert len(shown_s) == 3 and stepped_s[-1] < shown_s[0]
+
+
+def test_last_checkpoint_has_the_metrics_of_a_subscriber_without_state(tmp_path):
+    def app(steps):
+        return make_app(rc.RoleSpec(MainEmitter, {"steps": steps, "size": 500_000}), Viewer, "wan")
+
+    run(app(3), checkpoints=tmp_path)
+    history = run(app(6), checkpoints=tmp_path, resume="last")
+    assert [each.values["shown"] for each in history.metrics if "shown" in each.values] == [*range(1, 7)]
 
 
 class Storing(Handler):

@@ -448,7 +448,7 @@ class Checkpointer:
         """Return what all roles go on from, and the model; log why there is no checkpoint now."""
         try:
             async with self._places.at_rest():
-                if self._run.handlers_with_state:
+                if self._run.handlers_with_state or (self._run.event_handlers and not self._run.routines):
                     await deliver_events(self._run, self._call)
                 taken = await self._take()
         except RolecallError as error:

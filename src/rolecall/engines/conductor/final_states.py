@@ -44,11 +44,16 @@ async def deliver_events(run: RunState, call: CallAll) -> None:
 
 
 async def _deliver_within(run: RunState, call: CallAll, limit_s: float) -> None:
-    answers, _ = await call(Agent.deliver_events, limit_s)  # the calls that follow report lost nodes
-    if late := [role for found in answers.values() for role, has_arrived in found.items() if not has_arrived]:
-        problem = f"events of {list_some(sorted(late))} have not reached their subscribers in time"
-        cure = "If the subscribers are reachable, emit smaller or fewer events, or call a service instead"
-        run.warn_once(late[0], f"{problem}, so a saved or final state may lack them. {cure}")
+    until_s = anyio.current_time() + limit_s
+    # A handler with a topic of its own may pass events on.
+    for _ in range(1 + sum(bool(declarations(each).topics) for each in run.event_handlers)):
+        answers, _failures = await call(Agent.deliver_events, limit_s)  # the calls that follow report lost nodes
+        if late := [role for found in answers.values() for role, has_arrived in found.items() if not has_arrived]:
+            problem = f"events of {list_some(sorted(late))} have not reached their subscribers in time"
+            cure = "If the subscribers are reachable, emit smaller or fewer events, or call a service instead"
+            run.warn_once(late[0], f"{problem}, so a saved or final state may lack them. {cure}")
+            return
+        limit_s = max(0.0, until_s - anyio.current_time())
 
 
 class FinalStates:

@@ -305,6 +305,7 @@ class SnapshotKeeper:
         nodes = [node, *self._driven_nodes(node)]
         driven = {each for other in nodes for each in self._places.roles.get(other, ())} - {role}
         self._run.interrupted.clear()
+        self._warn_of_repeats(role, driven)
         living, followers = driven.difference(restored, self._run.recovering), set[RoleId]()
         if len(self._calls) > 1 or self._places.mains or self._had_mains:
             self._warn_of_rollback(role, living, "other routines may use them")
@@ -338,19 +339,33 @@ class SnapshotKeeper:
     def warn_of_restart(self, roles: Iterable[RoleId]) -> None:
         """Warn of a user's roles with state that main routines drive, since they are not restored to one round."""
         mains, known = self._places.mains, self._run.roles
+        roles = [role for role in roles if role in known]
+        for role in filter(mains.__contains__, roles):
+            self._warn_of_repeats(role)
         if not mains or any(self._goes_on(call.call) for call in self._calls):
             return
         uncovered = (each for each in chain(*self._places.roles.values()) if each not in self._covered)
         exposed = {each for each in uncovered if each in known and declares_own_state(known[each].role_class)}
         why = "main routines roll back no other role. Drive them from a resumable task that `start` names"
-        receivers = [each for each in chain(*self._places.roles.values()) if self._takes_in_order(each)]
-        for role in (role for role in roles if role in known):
-            if exposed:
-                driven = self._list_related(role, exposed) if role in mains else exposed & {role}
-                self._warn_of_rollback(role, driven, why)
-            if receivers and role in mains:
-                again = "it repeats any messages to their inboxes. If it puts some, give the inbox a key="
-                self._warn_of_rollback(role, self._list_related(role, set(receivers) - {role}, with_mains=True), again)
+        for role in roles if exposed else ():
+            driven = self._list_related(role, exposed) if role in mains else exposed & {role}
+            self._warn_of_rollback(role, driven, why)
+
+    def _warn_of_repeats(self, role: RoleId, driven: Collection[RoleId] = ()) -> None:
+        """Warn of the roles that go on while the routine of a role restarts, and get its messages or events."""
+        known = self._run.roles
+        others = [each for each in chain(*self._places.roles.values()) if each != role and each not in driven]
+        if receivers := [*filter(self._takes_in_order, others)]:
+            again = "it repeats any messages to their inboxes. If it puts some, give the inbox a key="
+            self._warn_of_rollback(role, self._list_related(role, receivers, with_mains=True), again)
+        topics = declarations(known[role].role_class).topics
+        if classes := {
+            each
+            for each in self._run.handlers_with_state
+            if any(mark.what in topics for mark in chain(*declarations(each).handlers.values()))
+        }:
+            handling = (each for each in others if each in known and known[each].role_class in classes)
+            self._warn_of_events(role, [each for each in handling if self._list_related(each, [role], with_mains=True)])
 
     def _takes_in_order(self, role: RoleId) -> bool:
         """Return whether a role with a main routine has an inbox of the user's whose messages have no key."""
