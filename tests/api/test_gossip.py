@@ -7,6 +7,7 @@ from collections import defaultdict
 import anyio
 import msgspec
 import numpy as np
+import pytest
 
 import rolecall as rc
 
@@ -100,12 +101,15 @@ def application() -> rc.App:
     )
 
 
-async def test_every_merge_is_the_one_a_serial_run_makes() -> None:
-    history = await rc.run(application(), verify_messages=True)
+@pytest.mark.parametrize("engine", ["local", "sim"])
+async def test_every_merge_is_the_one_a_serial_run_makes(engine: str) -> None:
+    history = await rc.run(application(), engine=engine, verify_messages=True)
     assert {role: state.mine for role, state in history.states.items()} == serial(history)
     heard = [(m.values["heard"], m.values["age"]) for m in history.metrics if "heard" in m.values]
     assert len(heard) == len(set(heard)), "a model was delivered twice"
-    assert NODES * ROUNDS * 0.8 < len(heard) <= NODES * ROUNDS
+    assert 0 < len(heard) <= NODES * ROUNDS
+    if engine == "sim":  # in real time, a node that is held up sends to nodes that have finished
+        assert len(heard) > NODES * ROUNDS * 0.8
 
 
 async def test_models_stay_between_the_centers_and_come_together() -> None:

@@ -230,7 +230,7 @@ def watched(trainer: type[Trainer], **options: Any) -> rc.App:
 
 @pytest.mark.timeout(10)
 def test_a_monitor_says_whose_work_stands_still_while_its_heartbeat_lives() -> None:
-    history = rc.run_sync(watched(Stuck, every_s=0.005, stall_s=0.02))
+    history = rc.run_sync(watched(Stuck, every_s=0.005, stall_s=0.02), engine="sim")
     assert {m.values["stalled"] for m in history.metrics if "stalled" in m.values} >= {"client2/trainer"}
     assert not [m for m in history.metrics if "silent" in m.values]
     assert trained_in(history)[3] == ["client1", "client2", "client3", "client4"]

@@ -103,4 +103,4 @@ async def test_a_lost_member_ends_the_run_by_name() -> None:
     app = rc.expand(wagma.app(MODEL, shares(4), size=4, tau=100, rounds=30, seed=SEED))
     app = with_class(app, Leaving, "node2", role="group")
     with anyio.fail_after(10), pytest.raises(rc.errors.ApplicationFailed, match="node2/group"):
-        await rc.run(replace(app, on_failure="fail"))
+        await rc.run(replace(app, on_failure="fail"), engine="sim")  # the others could finish before node2 is asked
