@@ -39,10 +39,12 @@ def test_equals_the_serial_replay_of_its_diary(topology: str, fanout: int) -> No
     app = gossip.app(
         MODEL, shares(6), topology=topology, fanout=fanout, rounds=12, local_steps=2, batch_size=4, lr=0.2, seed=SEED
     )
-    history = rc.run_sync(with_class(app, Witness), verify_messages=True)
-    merges = diaries(history)
+    for engine in ("local", "sim"):
+        history = rc.run_sync(with_class(app, Witness), engine=engine, verify_messages=True)
+        merges = diaries(history)
+        assert_same(models(history), serial.gossip(start(), nodes(6, lr=0.2), merges, steps=2))
+    # Only in virtual time: in real time, the others may finish while one node's thread is held up.
     assert sum(len(heard) for diary in merges.values() for heard in diary) > 20, "hardly anybody heard of anybody"
-    assert_same(models(history), serial.gossip(start(), nodes(6, lr=0.2), merges, steps=2))
 
 
 def test_models_are_merged_by_age() -> None:
