@@ -1,6 +1,6 @@
 """The project's sessions; `nox --list` describes them.
 
-Most share one environment (`.nox/rolecall-3.11` under Python 3.11), since torch takes most of a minute to install. It
+Most share one environment (`.nox/rolecall-3.14` under Python 3.14), since torch takes most of a minute to install. It
 is made for the Python that runs nox, brought up to date when `pyproject.toml` or `constraints.txt` changes, and can be
 deleted at any time. The sessions `bench`, `extras`, `portability` and `smoke` have their own environments.
 """
@@ -24,6 +24,8 @@ nox.options.sessions = ["tests"]
 nox.options.default_venv_backend = "none"
 
 ROOT = Path(__file__).parent
+LOWEST_PYTHON, NEWEST_PYTHON = "3.14", "3.15"
+"""The whole suite runs on the lowest, since dp-accounting and Keras need packages that have no build for the newest."""
 PEERS = ("xoscar", "roleml-ai[grpc]")
 BENCHMARKS = {
     "local": "benchmarks/local_messaging.py",
@@ -174,22 +176,23 @@ def gpu(session: nox.Session) -> None:
 
 
 @nox.session
-@nox.parametrize("target", ["3.12", "3.14", "lowest"], ids=["3.12", "3.14", "lowest"])
+@nox.parametrize("target", ["newest", "lowest"], ids=["newest", "lowest"])
 def portability(session: nox.Session, target: str) -> None:
-    """Run the tests that need no torch: on a Python of conda-forge with the newest packages, or on the lowest ones."""
+    """Run the tests that need no torch: with the newest Python and packages, or with the lowest ones."""
     if target == "lowest":
         pins = Path(session.cache_dir).resolve() / "lowest.txt"
         pins.write_text("\n".join(list_lowest_versions()))
-        environment = Environment(session, "lowest", conda="3.11").install("--editable", ".[test]", pins=pins)
+        environment = Environment(session, "lowest", conda=LOWEST_PYTHON)
+        environment.install("--editable", ".[test,privacy]", pins=pins)
     else:
-        environment = Environment(session, "newest", conda=target).install("--editable", ".[test]", pins=None)
+        environment = Environment(session, "newest", conda=NEWEST_PYTHON).install("--editable", ".[test]", pins=None)
     environment.run("python", "-m", "pytest", *PORTABILITY_OPTIONS, *session.posargs)
 
 
 @nox.session
 def smoke(session: nox.Session) -> None:
-    """Run a minute of the tests that need no torch on conda-forge's Python 3.14."""
-    environment = Environment(session, "smoke", conda="3.14").install("--editable", ".[test]")
+    """Run a minute of the tests that need no torch on conda-forge's newest Python."""
+    environment = Environment(session, "smoke", conda=NEWEST_PYTHON).install("--editable", ".[test]")
     environment.run("python", "-m", "pytest", *PORTABILITY_OPTIONS, *SMOKE_TESTS)
 
 
@@ -267,7 +270,7 @@ def list_lowest_versions() -> list[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = list(project["dependencies"])
     for extra, more in project["optional-dependencies"].items():
-        if extra not in ("test", "dev", "docs", "keras"):  # Keras needs a newer numpy than the rest
+        if extra not in ("test", "dev", "docs"):
             requirements += more
     bounds = dict(match.groups() for text in requirements if (match := re.match(r"([\w.-]+)>=([\d.]+)", text)))
     bounds["mlflow-skinny"] = bounds["mlflow"]

@@ -200,7 +200,7 @@ class Proxy:
                 self._writers.add(other_writer)
                 awake = self._awake
                 await asyncio.gather(self._pass(reader, other_writer, awake), self._pass(other_reader, writer, awake))
-        except (OSError, RuntimeError):  # the latter is what uvloop says of a connection that was cut
+        except OSError, RuntimeError:  # the latter is what uvloop says of a connection that was cut
             pass
         finally:
             self._abort(writer)

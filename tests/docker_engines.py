@@ -136,7 +136,7 @@ class DockerEngine:
         self.make_image("machine", files, PATH=f"/driver:{sys.prefix}/bin:/usr/bin:/bin", PYTHONPATH="/source")
 
     def make_base(self, name: str, *, without: str = "", also: Sequence[str] = ()) -> None:
-        """Import an image such as `python:3.11-slim`, which has the requirements of rolecall too, but for one."""
+        """Import an image such as `python:3.14-slim`, which has the requirements of rolecall too, but for one."""
         library, site = Path(sysconfig.get_path("stdlib")), Path(sysconfig.get_path("purelib"))
         there = "usr/local/lib/python{}.{}".format(*sys.version_info)
         files = {"bin/sh": Path("/bin/sh"), "usr/local/bin/python": Path(sys.executable).resolve()}

@@ -16,7 +16,7 @@ import pytest
 from packaging.requirements import Requirement
 
 EXTRAS = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-OPTIONAL = [text for extra in ("torch", "keras", "jax", "dev") for text in EXTRAS[extra]]
+OPTIONAL = [text for extra in ("torch", "keras", "jax", "privacy", "dev") for text in EXTRAS[extra]]
 MODULES = {Requirement(text).name.replace("-", "_") for text in OPTIONAL} | {"grpc_tools"}
 ABSENT = sorted(name for name in MODULES if importlib.util.find_spec(name) is None)
 NAMED = re.compile(r"No\s+module\s+named\s+\W*(\w+)|needs\s+(\w+),\s+which\s+is\s+not\s+installed")

@@ -228,7 +228,6 @@ def make():
 """
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are deferred from Python 3.14 on")
 def test_deferred_annotations_may_name_what_is_defined_later():
     names = {"__name__": __name__}
     exec(compile(DEFERRED, "deferred.py", "exec", dont_inherit=True), names)

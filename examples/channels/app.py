@@ -1,7 +1,5 @@
 """Every kind of channel, between a workshop that makes things and a customer who orders them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import anyio

@@ -1,7 +1,5 @@
 """The model that is compared: an ordinary torch module, which knows nothing of rolecall."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -1,7 +1,5 @@
 """Tune the learning rate of a custom builder and of a baseline, and compare the best of each."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from net import Net  # type: ignore[import-not-found]

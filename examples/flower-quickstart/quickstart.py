@@ -3,8 +3,6 @@
 # mypy: ignore-errors
 # pyright: basic
 
-from __future__ import annotations
-
 import torch
 from datasets import Dataset
 from sklearn.datasets import load_digits

@@ -1,7 +1,5 @@
 """HeteroFL (Diao et al. 2021), without its scaler: weak clients train a narrower part of the global model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -3,8 +3,6 @@
 The hospitals have unlike patients and wards, order their columns differently, and leave gaps.
 """
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 

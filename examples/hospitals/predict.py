@@ -1,7 +1,5 @@
 """Print a prediction for each row of a table: `python predict.py RUN_DIRECTORY TABLE`."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Three hospitals learn which patients will be readmitted, and each keeps its table."""
 
-from __future__ import annotations
-
 from rolecall.architectures import fedavg
 from rolecall.learn import LogisticRegression, SiteTable
 

@@ -1,7 +1,5 @@
 """Two clinics fine-tune a pretrained language model on their own notes, and send only its LoRA adapters."""
 
-from __future__ import annotations
-
 import math
 import random
 import sys

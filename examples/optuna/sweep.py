@@ -1,7 +1,5 @@
 """Tune FedAvg with Optuna, and stop unpromising trials early."""
 
-from __future__ import annotations
-
 import threading
 
 import optuna

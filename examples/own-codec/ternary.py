@@ -1,7 +1,5 @@
 """TernGrad (Wen et al. 2017): each value is sent as -1, 0 or 1 times the largest magnitude, without bias."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A custom dataset: measurements of a few people, each of whom has a bias."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from rolecall.learn import ArrayDataset, shard

@@ -1,7 +1,5 @@
 """A custom model, without torch: softmax regression in numpy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

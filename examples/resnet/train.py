@@ -1,7 +1,5 @@
 """Federated averaging of a ResNet-18 with batch normalisation, on images that are augmented as they are read."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Literal
 

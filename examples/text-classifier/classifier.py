@@ -1,7 +1,5 @@
 """Clients fine-tune a language model for sentiment classification, and send only its adapters."""
 
-from __future__ import annotations
-
 import random
 
 from datasets import Dataset

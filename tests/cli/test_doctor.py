@@ -71,7 +71,7 @@ def test_something_is_too_old(rolecall: Rolecall, monkeypatch: pytest.MonkeyPatc
     assert done.code == 4
     assert done.last["status"] == "failed"
     [torch] = [event for event in done.events if event.get("what") == "torch"]
-    assert torch["detail"].startswith("1.9.0 is installed, >=2.6,<2.15 is needed: pip install 'rolecall[torch]'")
+    assert torch["detail"].startswith("1.9.0 is installed, >=2.10,<2.17 is needed: pip install 'rolecall[torch]'")
 
 
 @pytest.mark.integration

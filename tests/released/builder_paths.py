@@ -75,7 +75,7 @@ def list_paths(file):
             for options in OPTIONS:
                 try:
                     app = builder(model, data, **given | options)
-                except (TypeError, ConfigError):
+                except TypeError, ConfigError:
                     continue
                 if (paths := frozenset(find_paths(app))) not in seen:
                     seen.add(paths)

@@ -56,7 +56,7 @@ def try_build(module, **options):
     try:
         app = build(module, **options)
         rc.expand(app)
-    except (TypeError, ConfigError):
+    except TypeError, ConfigError:
         return None
     return app
 

@@ -35,7 +35,7 @@ def parameters_of(value):
     value = getattr(getattr(value, "channel", None), "handler", value)
     try:
         found = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     return [p.name for p in found if p.name != "self" and p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
 

@@ -25,7 +25,7 @@ def read_release():
     command = ["git", "archive", RELEASE, "README.md", "docs", "examples"]
     try:
         archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return {}
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         return {member.name: files.extractfile(member).read() for member in files if member.isfile()}

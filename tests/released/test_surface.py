@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import functools
 import importlib
 import inspect
@@ -32,6 +33,8 @@ def find(path):
 
 
 def missing_parameters(value, wanted):
+    if isinstance(value, enum.EnumType):  # the recorded signature is Python's own
+        return []
     value = getattr(getattr(value, "channel", None), "handler", value)
     parameters = inspect.signature(value).parameters
     rest = next((name for name, parameter in parameters.items() if parameter.kind is parameter.VAR_KEYWORD), None)
@@ -54,7 +57,7 @@ def test_names_and_parameters_exist(release):
         path, *parameters = line.split()
         try:
             value = find(path)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             missing.append(path)
             continue
         missing += [f"{path}({name}=)" for name in parameters and missing_parameters(value, parameters)]

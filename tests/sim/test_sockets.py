@@ -6,6 +6,7 @@ import asyncio
 import socket
 import time
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any
 
 import anyio
@@ -80,6 +81,22 @@ def test_streams_of_asyncio_work_and_take_the_time_of_the_way() -> None:
     got, took_s, rest = rc.simulate(main)
     assert (got, rest) == (b"hello, world", b"")
     assert took_s == pytest.approx(4 * LATENCY_S)
+
+
+@pytest.mark.parametrize("method", ["close_clients", "abort_clients"])
+def test_a_server_ends_its_connections(method):
+    async def main():
+        net()
+        writers = []
+        server = await as_node("b", asyncio.start_server, lambda reader, writer: writers.append(writer), "b", 7)
+        reader, writer = await as_node("a", asyncio.open_connection, "b", 7)
+        getattr(server, method)()
+        with suppress(ConnectionResetError):
+            assert await reader.read() == b""
+        writer.close()
+        return writers[0].is_closing()
+
+    assert rc.simulate(main)
 
 
 def test_megabytes_arrive_whole_and_writers_wait() -> None:

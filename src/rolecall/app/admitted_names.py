@@ -15,8 +15,6 @@ import types
 from functools import lru_cache
 from typing import Any, Final
 
-from rolecall.core.syntax import parse_source
-
 _VALUES: Final = frozenset({"rolecall.core.tensor_buffers:TensorSpec", "torch:Size", "torch:device"})
 _TORCH: Final = re.compile(
     r"torch(\.nn(\.functional|\.modules\.[a-z]\w*)?|\._C\.\w+|\.optim(\.\w+)?|\.utils\.data(\.dataset)?)?:[A-Za-z]\w*"
@@ -56,8 +54,8 @@ def is_reflective(name: str, found: Any) -> bool:
 @lru_cache(maxsize=1_024)
 def _computes_attributes(function: types.FunctionType) -> bool:
     try:
-        tree = parse_source(textwrap.dedent(inspect.getsource(function)))
-    except (OSError, SyntaxError):
+        tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
+    except OSError, SyntaxError:
         return not {"getattr", "setattr"}.isdisjoint(function.__code__.co_names)
     calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call) and len(node.args) > 1)
     return any(

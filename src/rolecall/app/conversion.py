@@ -143,7 +143,7 @@ def _read_json(text: str, source: str) -> Any:
 
     try:
         tree = json.loads(text, object_pairs_hook=mapping)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     level = [tree]
     for _ in range(DEPTH_LIMIT + 1):

@@ -187,7 +187,7 @@ class _Walk:
         for earlier, before, step in zip([*steps[:1], *steps], steps, steps[1:], strict=False):
             if (name := _find_written(earlier, before, step)) is not None:
                 self._written.add(name)
-            elif step.opname in ("LOAD_ATTR", "LOAD_METHOD") and not step.argval.startswith("__"):
+            elif step.opname == "LOAD_ATTR" and not step.argval.startswith("__"):
                 self._named.add(step.argval)
             elif step.opname == "LOAD_GLOBAL" and step.argval in function.__globals__ and step.argval[:2] != "__":
                 self.read(f"{module}:{step.argval}", function.__globals__[step.argval])
@@ -197,7 +197,7 @@ def _find_written(earlier: dis.Instruction, before: dis.Instruction, step: dis.I
     """Return the global or the attribute that the last of three instructions changes; those of `self` do not count."""
     if step.opname == "STORE_GLOBAL" or (step.opname == "STORE_ATTR" and not before.argrepr.endswith("self")):
         return str(step.argval)
-    is_mutating = step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in _MUTATORS
+    is_mutating = step.opname == "LOAD_ATTR" and step.argval in _MUTATORS
     is_augmented = (step.opname, step.arg) == ("COPY", 2) and before.opname != "SWAP"  # as in `counts[key] += 1`
     container = earlier if step.opname == "STORE_SUBSCR" or is_augmented else before if is_mutating else None
     return str(container.argval) if container is not None and container.opname in ("LOAD_GLOBAL", "LOAD_ATTR") else None

@@ -31,7 +31,6 @@ from rolecall.core.errors import ConfigError, nearest, summary_of
 from rolecall.core.files import find_module, script_name
 from rolecall.core.import_guard import check_import, set_import_guard
 from rolecall.core.site_policy import get_site_policy
-from rolecall.core.syntax import parse_source
 from rolecall.core.tracebacks import is_runtime, is_users
 from rolecall.runtime.hosting.contents import SCRATCH
 from rolecall.wire.serialization.objects import names_in
@@ -65,7 +64,7 @@ def reference(value: Any) -> str | None:
         return None
     try:
         found = _attribute(sys.modules[module], qualname)
-    except (KeyError, AttributeError):
+    except KeyError, AttributeError:
         return None
     if found != value:  # a class method is another object each time
         return None
@@ -87,7 +86,7 @@ def _name_of(file: str, path: tuple[str, ...]) -> str | None:
     """Return the name under which a file is imported with this `sys.path`, or nothing."""
     try:
         spec = importlib.util.find_spec(Path(file).stem)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None
     return spec.name if spec is not None and spec.origin is not None and Path(spec.origin).samefile(file) else None
 
@@ -164,8 +163,8 @@ def _find(name: str, search: Sequence[str] = ()) -> Any:
 def _is_defined_inside(module: types.ModuleType, name: str) -> bool:
     """Return whether the file of a module defines a class or function under a condition."""
     try:
-        body = parse_source(Path(module.__file__ or "").read_bytes()).body
-    except (AttributeError, OSError, SyntaxError, ValueError):
+        body = ast.parse(Path(module.__file__ or "").read_bytes()).body
+    except AttributeError, OSError, SyntaxError, ValueError:
         return False
     nodes = (node for part in body if isinstance(part, ast.If) for node in ast.walk(part))
     return any(getattr(node, "name", None) == name and not isinstance(node, ast.alias) for node in nodes)
@@ -202,8 +201,8 @@ def require_guarded(line: int, engine: str) -> None:
     """Raise `ConfigError` if a line of the script is executed whenever the script is imported; reads the file."""
     file = Path(sys.modules["__main__"].__file__ or "")
     try:
-        nodes = ast.walk(parse_source(file.read_bytes()))
-    except (OSError, SyntaxError, ValueError):  # such as a program that is no text
+        nodes = ast.walk(ast.parse(file.read_bytes()))
+    except OSError, SyntaxError, ValueError:  # such as a program that is no text
         return
     conditions = (node for node in nodes if isinstance(node, ast.If | ast.Match))
     if not any(node.lineno <= line <= (node.end_lineno or line) for node in conditions):

@@ -370,7 +370,7 @@ class _Signature(msgspec.Struct, frozen=True):
         """Return the signature; None for a callable without one, such as some builtins."""
         try:
             parameters = signature_of(function).parameters
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return None
         name = type_name(function) if isinstance(function, type) else getattr(function, "__qualname__", repr(function))
         named = {key: p for key, p in parameters.items() if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)}

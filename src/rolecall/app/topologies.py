@@ -121,7 +121,7 @@ def list_pairs(graph: Any, *, keeps_directions: bool = False) -> list[tuple[Any,
             pairs, weights = [each[:2] for each in found if each[2] != 0], [each[2] for each in found if each[2] != 0]
         else:
             pairs = [(one, other) for one, other in (graph.edges() if hasattr(graph, "edges") else graph)]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         hint = "Give a name such as 'ring', a path, a networkx graph, or pairs of names or zero-based numbers"
         raise ConfigError("topology", f"this {type(graph).__name__} is not a list of edges", hint=hint) from None
     if not keeps_directions and (graph.is_directed() if is_networkx else isinstance(graph, Mapping)):

@@ -246,7 +246,7 @@ def _read_matrix(weights: npt.ArrayLike, workers: int, auxiliary: int) -> list[l
     hint = f"Give a symmetric {size} x {size} matrix without negative entries, whose rows sum to 1"
     try:
         matrix = np.asarray(weights, np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError("cosgd", "weights is not a matrix of numbers", hint=hint) from None
     if matrix.shape != (size, size):
         problem = f"weights has the shape {list(matrix.shape)}, for {workers} workers and auxiliary={auxiliary}"

@@ -31,6 +31,7 @@ from rolecall.architectures.base.training.local import count_samples
 from rolecall.architectures.base.training.model_needs import STEPS, ModelNeed
 from rolecall.architectures.gossip import GOSSIP, GossipNode, GossipState
 from rolecall.core.errors import CallerError, ConfigError
+from rolecall.core.protocols import conforms
 from rolecall.core.tensors import Tensors
 from rolecall.learn import ArrayDataset, Dataset, Scorable
 from rolecall.learn.data.dataset import class_labels, is_regression
@@ -104,7 +105,7 @@ class EdgeGossipNode(GossipNode, takes="rounds batch_size lr test_every budget_s
     async def select_samples(self, params: Tensors, round: int, count: int) -> Indices:
         """Return the indices of `count` samples: of each label, those in the groups with the highest loss."""
         model: object = self.model
-        if not isinstance(model, Scorable):
+        if not conforms(model, Scorable):
             raise ConfigError("edgegossip", "the model has no `evaluate`, which ranks the samples", hint="Add one")
         if self._groups is None or self._labels is None:
             self._labels = await self.compute(_number_labels, self.data, cost=0)

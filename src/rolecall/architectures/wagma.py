@@ -201,7 +201,7 @@ class WAGMAWorker(Matchmaker, Peer, takes="rounds local_steps batch_size lr test
         except rc.errors.RoleLost as lost:
             if is_lost(self, rc.RoleId(lost.role)):  # else another worker has lost it, and reports that
                 await self._report_lost_role(lost, round + 1)
-        except (TimeoutError, rc.errors.DeadlineExceeded):
+        except TimeoutError, rc.errors.DeadlineExceeded:
             self.logger.info("keeps its own model in round %d: the average missed the deadline", round + 1)
         return None
 

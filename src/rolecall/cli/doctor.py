@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 import os
 import platform
-import sys
 import warnings
 from collections.abc import Iterator
 from typing import Annotated, Final, Literal, NamedTuple
@@ -20,7 +19,6 @@ from rolecall.core.errors import ConfigError, RolecallError, summary_of
 from rolecall.observe.events import Format, Printer
 from rolecall.observe.failures import ExitCode
 
-_PYTHON_AT_LEAST: Final = (3, 11)
 _PURPOSES: Final = {
     "": "",
     "torch": "torch models",
@@ -84,10 +82,7 @@ def doctor(format: FormatOption = Format.TEXT, data_dir: DataDir = None, debug: 
 
 def _findings() -> Iterator[Finding]:
     version = f"{platform.python_version()} on {platform.system()} {platform.machine()}, {os.cpu_count()} cores"
-    if sys.version_info >= _PYTHON_AT_LEAST:
-        yield Finding("python", "ok", version)
-    else:
-        yield Finding("python", "problem", f"{version}; at least {'.'.join(map(str, _PYTHON_AT_LEAST))} is needed")
+    yield Finding("python", "ok", version)
     yield from _packages()
     yield from _system()
     yield from _torch()

@@ -61,7 +61,7 @@ class LastRun:
         try:
             summary = msgspec.json.decode((self.directory / "summary.json").read_bytes(), type=Summary)
             before = (self.directory / "app.yaml").read_bytes()
-        except (FileNotFoundError, msgspec.DecodeError):  # then a resume finds out what is left to do
+        except FileNotFoundError, msgspec.DecodeError:  # then a resume finds out what is left to do
             return None
         if summary.status != "ok":
             return None

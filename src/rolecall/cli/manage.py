@@ -127,7 +127,7 @@ def ps(
             with anyio.fail_after(_HELLO_S):
                 async with target.connected() as client:
                     applications[target.id] = client.application or ""
-        except (RolecallError, TimeoutError):
+        except RolecallError, TimeoutError:
             applications[target.id] = None
 
     async def list_all() -> None:

@@ -49,6 +49,7 @@ from rolecall.comparing.recording import ComparedRecording
 from rolecall.comparing.results import Comparison
 from rolecall.comparing.runs import ComparedRun
 from rolecall.core.errors import ApplicationFailed, ConfigError
+from rolecall.core.protocols import conforms
 from rolecall.core.scores import MainMetric
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Scorable, load, test_set
@@ -138,7 +139,7 @@ def compare(
     if server_network is not None:
         shared["server_network"] = server_network
     is_list = isinstance(data, Sequence) and not isinstance(data, str)
-    shared["clients"] = clients if clients is not None else len(data) if is_list else 10  # type: ignore[arg-type]
+    shared["clients"] = clients if clients is not None else len(data) if is_list else 10
     work = SharedWork(model=model, data=data, options=shared | ({} if rounds is None else {"rounds": rounds}))
     own = {f"{name}:{key}": value for name, given in (options or {}).items() for key, value in given.items()}
     found = [find_contender(name, given) for name, given in _name_contenders(contenders).items()]
@@ -276,7 +277,7 @@ def measure_application(
     app, seed = seed_models(app), app.seed or 0
     hostings = {hosting.id: hosting for of in deployment(app).hostings.values() for hosting in of}
     model = build_element(hostings, "model", seed)
-    if not isinstance(model, Scorable):
+    if not conforms(model, Scorable):
         element = model_element(work.model)
         make: Any = element.class_ or element.factory
         model = made_model(element.value) if make is None else make(**element.options)

@@ -218,7 +218,7 @@ def _find_undeclared(builder: Callable[..., object], options: Mapping[str, Any])
     """Return the options that a builder without `**options` has no parameter for."""
     if _architecture_of(builder) is None:  # else its signature lacks the options of a user's roles
         with suppress(TypeError, ValueError):  # a signature that cannot be read
-            parameters = inspect.signature(builder, follow_wrapped=False).parameters
+            parameters = signature_of(builder, follow_wrapped=False).parameters
             if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters.values()):
                 return [key for key in options if key not in parameters]
     return []
@@ -282,7 +282,7 @@ def _builder_options(builder: Callable[..., Any]) -> dict[str, Any]:
         return {name: each.default for name, each in architecture.keywords.items()} | getattr(builder, "keywords", {})
     found: dict[str, Any] = {}
     with suppress(TypeError, ValueError, NameError):  # a signature or an annotation that cannot be read
-        for name, parameter in list(inspect.signature(builder).parameters.items())[2:]:
+        for name, parameter in list(signature_of(builder).parameters.items())[2:]:
             if parameter.kind is not parameter.VAR_KEYWORD:
                 found[name] = parameter.default
                 continue

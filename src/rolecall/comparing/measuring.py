@@ -28,6 +28,7 @@ from rolecall.comparing.meter import measure as measure
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
+from rolecall.core.protocols import conforms
 from rolecall.core.randomness import ShortSeed, is_packaged, seed_for
 from rolecall.core.tensors import Tensors
 from rolecall.engines.node.models import declared_params
@@ -64,7 +65,7 @@ def outcome(history: History) -> ModelQuality:
     hostings = _list_hostings(history.app)
     model, test = build_element(hostings, "model", seed), build_element(hostings, "test_data", seed)
     consensus = max((one.distance(other) for one, other in combinations(found, 2)), default=0.0) if found else None
-    if not isinstance(model, Scorable) or not isinstance(test, Dataset):
+    if not conforms(model, Scorable) or not conforms(test, Dataset):
         return ModelQuality(consensus=consensus)
     named = list(models_in(history.states.get(history.app.model or "")))
     accuracy = fmean(model.evaluate(params, test).accuracy for params in named or found) if found else None
@@ -189,7 +190,7 @@ def _alone(history: History, hostings: dict[RoleId, ResolvedRole], seed: int) ->
         if hosting is None or samples < 1 or not {"model", "data"} <= set(hosting.elements):
             continue
         model, data = (_element(hosting.elements[slot], slot, seed) for slot in ("model", "data"))
-        if isinstance(model, Trainable):
+        if conforms(model, Trainable):
             settings = {**_settings(hosting, data), "seed": ShortSeed(seed_for(seed, role, "alone"))}
             counts = count_samples(model, data, settings.get("batch_size", DEFAULT_BATCH_SIZE))
             epochs = max(1, round(samples / counts.epoch))

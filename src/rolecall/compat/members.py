@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import UNSET, Struct, structs
 
-from rolecall.core.annotations import signature_of
+from rolecall.core.annotations import read_annotations, signature_of
 from rolecall.core.channels import Channel, service
 from rolecall.core.deprecation import load_adapter, warn_deprecated
 
@@ -443,8 +443,8 @@ class ChangedHook(Struct, frozen=True):
         optional = [p.replace(default=None) if p.name in added else p for p in signature.parameters.values()]
         if isinstance(member, Channel) and old_keywords:  # its arguments are checked before the call
             renamed = dict(zip(self.parameters, required[1:], strict=False))
-            types = {old: function.__annotations__[renamed[old]] for old in old_keywords}
-            wrapper.__annotations__ = function.__annotations__ | types
+            types = read_annotations(function)
+            wrapper.__annotations__ = types | {old: types[renamed[old]] for old in old_keywords}
             optional = [p.replace(default=None) if p.name in required[1:] else p for p in optional]
         wrapper.__signature__ = signature.replace(parameters=[*optional, *_keywords(old_keywords)])
         _set_method(owner, self.name, wrapper, member)

@@ -101,7 +101,7 @@ class Client:
 
     async def stream(
         self, role: str, channel: str, arguments: Mapping[str, Any] | None = None, *, timeout_s: float | None = None
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Call any channel of a role as `call` does; yield the items of a stream, or the one result of another."""
         try:
             request = CallRequest(role=role, channel=channel, arguments=json.dumps(dict(arguments or {})))
@@ -256,7 +256,7 @@ class Client:
 
     async def logs(
         self, source: str = "", level: str = "info", *, past: int = 100, follow: bool = False
-    ) -> AsyncGenerator[LogLine, None]:
+    ) -> AsyncGenerator[LogLine]:
         """Yield the last lines of the log, and with `follow` later ones; their time is in seconds since 1970."""
         with self._errors("logs"):
             async for line in self._stub.logs(LogsRequest(source=source, level=level, past=past, follow=follow)):

@@ -61,7 +61,7 @@ class FetchedOutcome(msgspec.Struct):
         """Return the outcome in a run directory, which is "unfinished" without a summary."""
         try:
             return msgspec.json.decode((directory / "summary.json").read_bytes(), type=cls)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return cls("unfinished")
 
 
@@ -121,7 +121,7 @@ class ClusterRun:
 
     async def follow_logs(
         self, source: str, level: str, past: int, on_wait: Callable[[str], object]
-    ) -> AsyncGenerator[LogLine, None]:
+    ) -> AsyncGenerator[LogLine]:
         """Yield lines as `Client.logs` does until the run ends, across lost connections and replaced conductors."""
         latest_s: dict[str | None, float] = {}  # by pod, since the clocks of machines differ
         while True:

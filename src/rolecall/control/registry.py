@@ -134,5 +134,5 @@ def _read(path: Path) -> RunEntry | None:
     try:
         with path.open("rb") as file:
             return msgspec.json.decode(file.read(_BYTES_MAX), type=RunEntry)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import annotationlib
 import contextlib
 import inspect
+import operator
 import re
 import sys
 import types
@@ -11,10 +13,8 @@ import typing
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
-if sys.version_info >= (3, 14):
-    import annotationlib
-
 _SCOPE, _GLOBALS = "__rolecall_scope__", "__rolecall_globals__"
+_CLASS_MAKERS = ("__init_subclass__", "__new__", "<generic parameters of ")
 _NAME = re.compile(r"[^\W\d]\w*")
 
 
@@ -24,7 +24,7 @@ def remember_scope(cls: type) -> None:
     Without it the annotation `peers: rc.Group[Gossip]` could not be resolved for a class local to a function.
     """
     frame: types.FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code.co_name in ("__init_subclass__", "__new__"):
+    while frame is not None and frame.f_code.co_name.startswith(_CLASS_MAKERS):
         frame = frame.f_back
     if frame is None:
         return
@@ -40,13 +40,19 @@ def class_hints(cls: type, name: str) -> list[Any]:
     A class that derives from another overrides its annotation; a role and its extensions keep theirs. Raises
     `NameError` where one cannot be resolved.
     """
-    found = side_by_side(cls, lambda base: _annotations(base).get(name) is not None)
-    return [_resolve({name: _annotations(base)[name]}, _globals(base), base)[name] for base in found]
+    found = side_by_side(cls, lambda base: read_annotations(base).get(name) is not None)
+    return [_resolve({name: read_annotations(base)[name]}, _globals(base), base)[name] for base in found]
 
 
-def list_annotated(cls: type) -> list[str]:
-    """Return the names that the body of a class annotates."""
-    return list(_annotations(cls))
+def read_annotations(owner: Any) -> dict[str, Any]:
+    """Return the annotations of a function or a class's own body; as text if one of them names something undefined.
+
+    Python evaluates them when they are read, which for a role is before its name is bound.
+    """
+    try:
+        return annotationlib.get_annotations(owner)
+    except NameError:
+        return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
 
 
 def side_by_side(cls: type, declares: Callable[[type], bool]) -> list[type]:
@@ -61,7 +67,7 @@ def side_by_side(cls: type, declares: Callable[[type], bool]) -> list[type]:
 def function_hints(function: Callable[..., Any], owner: type) -> dict[str, Any]:
     """Return the resolved parameter and result annotations of a method of `owner`, or raise `NameError`."""
     written: Any = inspect.unwrap(function)
-    return _resolve(_annotations(written), written.__globals__, _defining(function, owner))
+    return _resolve(read_annotations(written), written.__globals__, _defining(function, owner), written)
 
 
 def list_type_arguments(function: Callable[..., Any], owner: type) -> dict[Any, Any]:
@@ -69,7 +75,7 @@ def list_type_arguments(function: Callable[..., Any], owner: type) -> dict[Any, 
     bound: dict[Any, dict[Any, Any]] = {}
     for cls in owner.__mro__:
         for base in vars(cls).get("__orig_bases__", ()):
-            given = [substitute(each, bound.get(cls, {})) for each in typing.get_args(base)]
+            given = [substitute(expand_aliases(each), bound.get(cls, {})) for each in typing.get_args(base)]
             origin = typing.get_origin(base)
             bound.setdefault(origin, dict(zip(getattr(origin, "__parameters__", ()), given, strict=False)))
     return {name: each for name, each in bound.get(_defining(function, owner), {}).items() if _is_resolved(each)}
@@ -97,19 +103,16 @@ def parameter_hints(function: Callable[..., Any]) -> dict[str, Any]:
     for name, parameter in signature_of(function).parameters.items():
         if parameter.annotation is not parameter.empty:
             with contextlib.suppress(Exception):  # such as a name that is there for type checkers only
-                found |= _resolve({name: parameter.annotation}, globalns, _defining(code, owner))
+                found |= _resolve({name: parameter.annotation}, globalns, _defining(code, owner), code)
     return found
 
 
-def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return `inspect.signature(function)`, also where an annotation names something that is not defined yet."""
-    if sys.version_info >= (3, 14):
-        try:
-            return inspect.signature(function)
-        except NameError:
-            return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
-    else:
-        return inspect.signature(function)
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    except NameError:
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=annotationlib.Format.STRING)
 
 
 def type_name(hint: Any) -> str:
@@ -131,24 +134,22 @@ def type_name(hint: Any) -> str:
 # ---------------------------------------------------------------------------------------------- resolving
 
 
-def _annotations(owner: Any) -> dict[str, Any]:
-    """Return the annotations of a class or function; as text if one of them names something that is not defined yet.
-
-    From Python 3.14 on, annotations are evaluated when they are read, which for a role is before its name is bound.
-    """
-    if sys.version_info >= (3, 14):
-        try:
-            return annotationlib.get_annotations(owner)
-        except NameError:
-            return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
-    else:
-        return inspect.get_annotations(owner)
-
-
-def _resolve(annotations: dict[str, Any], globalns: dict[str, Any], cls: type) -> dict[str, Any]:
-    """Resolve annotations written in the body of `cls`."""
+def _resolve(annotations: dict[str, Any], globalns: dict[str, Any], cls: type, method: object = None) -> dict[str, Any]:
+    """Resolve annotations written in the body of `cls`, or in the signature of one of its methods."""
     carrier = types.SimpleNamespace(__annotations__=annotations)
-    return typing.get_type_hints(carrier, globalns, _locals(cls, globalns), include_extras=True)
+    variables = {each.__name__: each for owner in (cls, method) for each in getattr(owner, "__type_params__", ())}
+    hints = typing.get_type_hints(carrier, globalns, _locals(cls, globalns) | variables, include_extras=True)
+    return {name: expand_aliases(hint) for name, hint in hints.items()}
+
+
+def expand_aliases(hint: Any, outer: tuple[Any, ...] = ()) -> Any:
+    """Return a hint with the values of `type` statements in place of their names, except within themselves."""
+    origin, written = typing.get_origin(hint) or hint, typing.get_args(hint)
+    arguments = tuple(expand_aliases(each, outer) for each in written)
+    if isinstance(origin, typing.TypeAliasType) and origin not in outer:
+        value = expand_aliases(origin.__value__, (*outer, origin))
+        return substitute(value, dict(zip(origin.__type_params__, arguments, strict=False)))
+    return hint if all(map(operator.is_, arguments, written)) else origin[arguments]
 
 
 def _locals(cls: type, globalns: dict[str, Any]) -> dict[str, Any]:
@@ -177,10 +178,10 @@ def _defining(function: Callable[..., Any], owner: type) -> type:
 
 
 def _names_in_annotations(cls: type) -> set[str]:
-    annotations = list(_annotations(cls).values())
+    annotations = list(read_annotations(cls).values())
     for member in vars(cls).values():
         function = getattr(member, "handler", member)
-        annotations += _annotations(function).values() if callable(function) else ()
+        annotations += read_annotations(function).values() if callable(function) else ()
     return {name for text in annotations if isinstance(text, str) for name in _NAME.findall(text)}
 
 

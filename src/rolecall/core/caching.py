@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cached_property, lru_cache, wraps
+from functools import lru_cache, wraps
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 P = ParamSpec("P")
@@ -52,16 +52,6 @@ def cache_for_run(function: Callable[P, T]) -> Callable[P, T]:
     """Cache the last results of a function in each run."""
     get: Callable[[], Any] = per_run(lambda: lru_cache(maxsize=8)(function))
     return wraps(function)(lambda *args, **kwargs: get()(*args, **kwargs))
-
-
-def unlocked_property(compute: Callable[[Any], T]) -> cached_property[T]:
-    """Return a `cached_property` for a value whose computation may wait for other threads.
-
-    Python 3.11 holds one lock for all instances of a class meanwhile, which those threads may be waiting for.
-    """
-    found = cached_property(compute)
-    vars(found)["lock"] = nullcontext()
-    return found
 
 
 def clear_run_caches() -> None:

@@ -10,7 +10,6 @@ import types
 import typing
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Mapping
-from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
@@ -18,7 +17,7 @@ import msgspec
 
 from rolecall.core.annotations import class_hints, members_of, side_by_side, type_name
 from rolecall.core.errors import DeclarationError, ElementError
-from rolecall.core.python_internals import is_protocol
+from rolecall.core.protocols import list_members
 from rolecall.core.signatures import accepted_classes
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -152,13 +151,6 @@ def _check(role: str, name: str, wanted: Any, value: Any) -> None:
     raise ElementError(role, name, f"it is of type {found}, but the role declares {type_name(wanted)}")
 
 
-@lru_cache(maxsize=256)
-def _list_members(protocol: type) -> list[str]:
-    import typing_extensions  # the one use of it, and slow to import
-
-    return sorted(typing_extensions.get_protocol_members(protocol))
-
-
 def _fits(value: Any, wanted: Any) -> bool:
     return not _missing(value, wanted) and isinstance(value, accepted_classes(wanted))
 
@@ -166,7 +158,8 @@ def _fits(value: Any, wanted: Any) -> bool:
 def _missing(value: Any, wanted: Any) -> list[str]:
     """Return the members of a protocol that a value does not have."""
     protocol = typing.get_origin(wanted) or wanted
-    return [name for name in _list_members(protocol) if not hasattr(value, name)] if is_protocol(protocol) else []
+    members = list_members(protocol) if typing.is_protocol(protocol) else []
+    return [name for name in members if not hasattr(value, name)]
 
 
 # ----------------------------------------------------------------------------------------------------------- factories

@@ -27,7 +27,7 @@ def guard_reader(read: Callable[..., T]) -> Callable[..., T]:
     def guarded(*args: Any, **options: Any) -> T:
         try:
             return read(*args, **options)
-        except (RolecallError, OSError, ImportError, IndexError, MemoryError):
+        except RolecallError, OSError, ImportError, IndexError, MemoryError:
             raise
         except Exception as error:
             if not policy.is_site or policy.is_private:  # a private site withholds every error

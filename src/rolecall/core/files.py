@@ -8,16 +8,13 @@ import shutil
 import stat
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Buffer, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rolecall.core.errors import ConfigError
-
-if TYPE_CHECKING:
-    from typing_extensions import Buffer
 
 STATE: Final = "ROLECALL_STATE"
 """The environment variable that names the directory of the registry and of the files of nodes."""

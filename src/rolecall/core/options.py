@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from rolecall.core.annotations import class_hints, list_annotated, parameter_hints, signature_of, type_name
+from rolecall.core.annotations import class_hints, parameter_hints, read_annotations, signature_of, type_name
 from rolecall.core.errors import ConfigError, DeclarationError, nearest
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
@@ -352,7 +352,7 @@ def _warn_of_written_defaults(cls: type, inner: type) -> None:
 def _may_be_dataclass(cls: type) -> bool:
     """Return whether a class of the user's declares no new option, and has a plain field that is not an option."""
     own: Mapping[str, Option] = vars(cls)[_OWN]
-    fields = [name for name in list_annotated(cls) if name not in own and not hasattr(vars(cls).get(name), "__get__")]
+    fields = [name for name in read_annotations(cls) if name not in own and not hasattr(vars(cls).get(name), "__get__")]
     return bool(fields) and not is_packaged(cls) and all(each.owner is not cls for each in own.values())
 
 

@@ -17,11 +17,6 @@ from typing import Any
 # -------------------------------------------------------------------------------------------------------------- typing
 
 
-def is_protocol(cls: object) -> bool:
-    """Return whether a class is a protocol; `typing.is_protocol` needs Python 3.13."""
-    return bool(getattr(cls, "_is_protocol", False))
-
-
 def is_runtime_protocol(cls: object) -> bool:
     """Return whether a protocol is marked `@runtime_checkable`."""
     return bool(getattr(cls, "_is_runtime_protocol", False))

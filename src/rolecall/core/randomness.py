@@ -109,9 +109,6 @@ def find_accelerator_type() -> str | None:
     torch: Any = sys.modules.get("torch")
     if not hasattr(torch, "set_rng_state") or not hasattr(torch, "accelerator"):
         return None
-    if str(torch.__version__).startswith("2.6."):  # whose `current_accelerator` starts the driver, or raises
-        built = {"cuda": torch.backends.cuda.is_built(), "mps": torch.backends.mps.is_built(), "xpu": torch.version.xpu}
-        return next((name for name, is_built in built.items() if is_built), None)
     found = torch.accelerator.current_accelerator()
     return None if found is None else str(found.type)
 

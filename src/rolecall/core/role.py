@@ -252,7 +252,6 @@ class State(Generic[S]):
 
     def __init__(self, type_: type[S]) -> None:
         self.type, self.name = type_, ""
-        # Here rather than in __set_name__, whose errors Python 3.11 wraps.
         given: object = type_
         if not (isinstance(given, type) and issubclass(given, msgspec.Struct)):
             name = type_name(type_)

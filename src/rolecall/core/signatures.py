@@ -12,7 +12,6 @@ import msgspec
 
 from rolecall.core.annotations import function_hints, list_type_arguments, signature_of, substitute, type_name
 from rolecall.core.errors import DeclarationError, WrongArgument
-from rolecall.core.python_internals import is_protocol
 from rolecall.core.randomness import is_packaged
 
 _UNCHECKED = (object,)
@@ -162,7 +161,7 @@ def _class_of(candidate: Any) -> tuple[type, ...]:
     """Return the class itself where `isinstance` can use it."""
     if not isinstance(candidate, type) or candidate is typing.Any:
         return _UNCHECKED
-    if is_protocol(candidate):
+    if typing.is_protocol(candidate):
         return _UNCHECKED
     if typing.is_typeddict(candidate):
         return (dict,)

@@ -314,14 +314,20 @@ def _weighted_mean(terms: Sequence[tuple[Array, float]], total: float, summed: A
     return summed
 
 
+def _add_float_difference(base: Array, after: Array, before: Array, out: Array) -> Array:
+    np.subtract(after, before, out=out)  # nested in `np.add`, it would take mypy minutes
+    np.add(base, out, out=out)
+    return out
+
+
 def add_difference(dtype: str, base: Array, after: Array, before: Array) -> Array:
     """Return `base + (after - before)` of the buffers of one dtype, without a temporary array of their size."""
     result = np.empty_like(base)
     if result.dtype.kind == "f" and result.size <= _SUMMED:
-        return np.add(base, np.subtract(after, before, out=result), out=result)
+        return _add_float_difference(base, after, before, result)
     for part in chunks(slice(0, result.size), _SUMMED):
         if result.dtype.kind == "f":
-            np.add(base[part], np.subtract(after[part], before[part], out=result[part]), out=result[part])
+            _add_float_difference(base[part], after[part], before[part], result[part])
         else:
             difference = narrow(dtype, widen(dtype, after[part]) - widen(dtype, before[part]))
             result[part] = narrow(dtype, widen(dtype, base[part]) + widen(dtype, difference))
@@ -464,7 +470,7 @@ def _open_safetensors(path: Path) -> Iterator[tuple[dict[str, str], dict[str, An
 def _stored(metadata: Mapping[str, str], key: str, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(metadata[key], type=kind)
-    except (KeyError, msgspec.DecodeError):
+    except KeyError, msgspec.DecodeError:
         return None  # written by another program: the order of the file will do, and a model knows its parts
 
 

@@ -10,7 +10,7 @@ import hashlib
 import math
 import operator
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Buffer, Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, SupportsFloat, TypeAlias, cast
@@ -48,7 +48,6 @@ from rolecall.core.tensor_buffers import (
 
 if TYPE_CHECKING:
     import torch
-    from typing_extensions import Buffer
 
 _Buffers: TypeAlias = "tuple[Array, ...] | Callable[[], Tensors] | None"
 """The values on the host, a function that computes them on first use, or None if they are on a GPU."""

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar, get_args, overload
 
 import msgspec
 
-from rolecall.core.annotations import signature_of, type_name
+from rolecall.core.annotations import expand_aliases, signature_of, type_name
 from rolecall.core.endpoints import EventOverflow, TopicEnd
 from rolecall.core.errors import DeclarationError, nearest
 from rolecall.core.ids import RoleId
@@ -229,7 +229,7 @@ def _converted(value: Any, key: str, item_type: Any, place: str) -> Any:
         if op == "in":  # text or a range
             return value
         return msgspec.convert(value, kind)
-    except (msgspec.ValidationError, TypeError, NameError):  # it is compared as it is
+    except msgspec.ValidationError, TypeError, NameError:  # it is compared as it is
         return value
 
 
@@ -295,7 +295,7 @@ def _fields(kind: Any) -> Mapping[str, Any] | None:
         hints = typing.get_type_hints(kind)
     except NameError:  # a class local to a function: its fields are known by name alone
         hints = {}
-    return {name: hints.get(name, Any) for name in names}
+    return {name: expand_aliases(hints.get(name, Any)) for name in names}
 
 
 def _without_none(kind: Any) -> Any:

@@ -48,6 +48,6 @@ class LoadIndex:
             try:
                 sample = msgspec.json.decode(line, type=LatestLoad)
                 self.latest[sample.node] = sample
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 self.problems = [f"{LOAD_FILE} is damaged. Damaged lines are skipped."]
         return bool(lines)

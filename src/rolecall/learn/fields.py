@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 from numbers import Real
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Union, dataclass_transform, get_args, get_origin
 
-from rolecall.core.annotations import class_hints
+from rolecall.core.annotations import class_hints, read_annotations
 from rolecall.core.errors import DeclarationError
 from rolecall.core.options import REQUIRED, Option, require
 
@@ -32,7 +31,7 @@ class WithFields:
         if "__init__" in vars(cls):
             return
         if hasattr(cls, "__dataclass_fields__") or cls.__init__ is object.__init__:
-            cls.__annotations__ = inspect.get_annotations(cls) | assigned
+            cls.__annotations__ = read_annotations(cls) | assigned
             has_fields = bool(cls.__annotations__) or "__post_init__" in vars(cls)
             try:
                 dataclasses.dataclass(cls, init=has_fields, eq=False)
@@ -51,7 +50,7 @@ def _take_options(cls: Any) -> None:
     """Replace each `rc.option` of a class by its default, and keep the declaration."""
     cls._own_options = {name: value for name, value in vars(cls).items() if isinstance(value, Option)}
     for name, declared in cls._own_options.items():
-        if name not in inspect.get_annotations(cls):
+        if name not in read_annotations(cls):
             raise DeclarationError(
                 cls.__name__, f"the option `{name}` has no type", hint=f"Write `{name}: float = ...`"
             )
@@ -87,7 +86,7 @@ def _find_new_defaults(cls: Any) -> dict[str, Any]:
     inherited = dataclasses.fields(cls) if hasattr(cls, "__dataclass_fields__") else ()
     owners = ((field, _find_owner(cls, field.name)) for field in inherited if hasattr(cls, field.name))
     plain = (field for field, owner in owners if "__dataclass_fields__" not in vars(owner))
-    return {field.name: field.type for field in plain if field.name not in inspect.get_annotations(cls)}
+    return {field.name: field.type for field in plain if field.name not in read_annotations(cls)}
 
 
 def _find_owner(cls: type, name: str) -> type:

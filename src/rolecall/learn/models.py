@@ -174,4 +174,4 @@ def _network(name: str, *arguments: Any) -> nn.Module:
     from rolecall.learn.pytorch import networks
 
     made: nn.Module = getattr(networks, name)(*arguments)
-    return made.to(memory_format=torch.channels_last)  # type: ignore[call-overload,no-any-return]
+    return made.to(memory_format=torch.channels_last)

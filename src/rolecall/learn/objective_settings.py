@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from rolecall.core.annotations import class_hints, type_name
+from rolecall.core.annotations import class_hints, signature_of, type_name
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.learn.objectives import Objective
@@ -26,7 +26,7 @@ def read_settings(objective: Any) -> dict[str, Any]:
     names = [field.name for field in dataclasses.fields(objective) if field.init]
     constructing = next(base for base in type(objective).__mro__ if "__init__" in vars(base))
     is_generated = "__dataclass_fields__" in vars(constructing)
-    if not is_generated or set(names) != inspect.signature(type(objective)).parameters.keys():
+    if not is_generated or set(names) != signature_of(type(objective)).parameters.keys():
         return {}
     held = ((name, getattr(objective, name)) for name in names)
     values = {name: value.item() if isinstance(value, np.number | np.bool_) else value for name, value in held}

@@ -5,12 +5,11 @@ from __future__ import annotations
 import dataclasses
 import operator
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import lru_cache
-from inspect import get_annotations, ismethod
+from functools import cached_property, lru_cache
+from inspect import ismethod
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
-from rolecall.core.annotations import signature_of
-from rolecall.core.caching import unlocked_property
+from rolecall.core.annotations import read_annotations, signature_of
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.options import option
 from rolecall.core.tensors import Tensors
@@ -96,7 +95,7 @@ class ObjectiveContext:
     def state(self, values: dict[str, Any]) -> None:
         self._settings.state = values
 
-    @unlocked_property
+    @cached_property
     def received(self) -> nn.Module:
         """The model that training began with, frozen and in evaluation mode. It is created on first use."""
         return self._freeze({}, ())
@@ -146,8 +145,9 @@ class Objective(WithFields):
     """
 
     def __init_subclass__(cls, **keywords: Any) -> None:
-        for name in get_annotations(cls).keys() & {"least_steps", "is_additive"}:
-            is_field = "__init__" not in vars(cls) and "ClassVar" not in str(cls.__annotations__[name])
+        annotations = read_annotations(cls)
+        for name in annotations.keys() & {"least_steps", "is_additive"}:
+            is_field = "__init__" not in vars(cls) and "ClassVar" not in str(annotations[name])
             if is_field and isinstance(default := getattr(cls, name), int):  # it must not take the first argument
                 setattr(cls, name, dataclasses.field(default=default, kw_only=True))
         super().__init_subclass__(**keywords)

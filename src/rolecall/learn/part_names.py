@@ -9,6 +9,7 @@ from typing import Any, Final
 from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
+from rolecall.core.protocols import conforms
 from rolecall.learn import merging
 from rolecall.learn.codecs.text import Makers, build
 from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives, overrides
@@ -43,7 +44,7 @@ def read_server_optimizer(given: Any) -> Any:
     """Return a server optimizer or None; raise `ConfigError` for anything else, such as an optimizer of clients."""
     if isinstance(given, str) and (given.lower().startswith("fed") or ":" in given or means_none(given)):  # not "adam"
         given = _build(given, "optimizer", _OPTIMIZERS, merging.ServerOptimizer)
-    if given is not None and (not isinstance(given, merging.ServerOptimizer) or hasattr(given, "zero_grad")):
+    if given is not None and (not conforms(given, merging.ServerOptimizer) or hasattr(given, "zero_grad")):
         shown = given.__name__ if isinstance(given, type) else repr(given)
         hint = "Set the clients' optimizer on their model: TorchModel(Net, optimizer='adamw')"
         raise ConfigError("optimizer", f"{shown} is not a server optimizer such as FedAdam()", hint=hint)

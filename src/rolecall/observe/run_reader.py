@@ -51,7 +51,7 @@ def find_run(path: Path) -> Path:
             return path
         runs = [found for found in path.iterdir() if _is_run(found)]
         return max(runs, key=_date_run, default=path)
-    except (OSError, ValueError):  # `RunReader` explains it
+    except OSError, ValueError:  # `RunReader` explains it
         return path
 
 

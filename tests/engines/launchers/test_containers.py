@@ -114,7 +114,7 @@ def test_images_are_built_without_internet_and_found_again_as_the_page_says(
     assert rc.run_sync(app, engine="containers").last("user") == 10001
 
     [built] = docker_engine.docker("image", "ls", "-q", "rolecall").split()
-    docker_engine.docker("tag", built, "python:3.11-slim")  # no registry is asked for it
+    docker_engine.docker("tag", built, "python:{}.{}-slim".format(*sys.version_info))  # no registry is asked for it
     run_page(PAGE, PAGE.read_text(), surrounding)
     assert len(docker_engine.docker("image", "ls", "-q", "rolecall").split()) == 2  # its second run has built none
 

@@ -60,7 +60,7 @@ def parties(tmp_path):
     with ExitStack() as stack:
         try:
             machines = stack.enter_context(namespaces(len(names)))
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             pytest.skip("needs root and iproute2 for network namespaces")
         yield {name: Party(one, tmp_path / "parties" / name, stack) for name, one in zip(names, machines, strict=True)}
 

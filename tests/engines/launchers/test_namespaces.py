@@ -34,7 +34,7 @@ def machines(count: int) -> Iterator[list[Machine]]:
         try:
             yield stack.enter_context(namespaces(count))
             return
-        except (OSError, subprocess.CalledProcessError):  # no `ip`, or no permission
+        except OSError, subprocess.CalledProcessError:  # no `ip`, or no permission
             pass
         yield [Machine(f"127.0.0.{number}") for number in range(2, count + 2)]
 

@@ -352,6 +352,6 @@ async def test_a_node_that_nothing_can_be_carried_to_is_lost() -> None:
 def test_what_is_no_frame_is_refused(encoded: bytes) -> None:
     try:
         frame = decode_frame(encoded)
-    except (Malformed, LimitExceeded):
+    except Malformed, LimitExceeded:
         return
     assert decode_frame(encode_frame(frame)) == frame

@@ -237,6 +237,7 @@ def test_the_cells_of_a_matrix_are_the_same_for_clients_that_lack_classes(metric
         metrics.precision_recall_fscore_support,
     ],
 )
+@pytest.mark.filterwarnings("ignore:The default value of `average`:FutureWarning")
 def test_values_that_cannot_be_aligned_are_nan(metric, caplog):
     forget_warnings()
     model = SklearnModel(linear.SGDClassifier("log_loss"), inputs=3, classes=3, metrics={"cells": metric})

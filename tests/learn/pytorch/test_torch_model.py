@@ -853,6 +853,7 @@ def test_a_module_with_nothing_to_train_is_refused() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning", "ignore:.*torch.jit:FutureWarning")
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this release of PyTorch cannot script a module")
 def test_a_scripted_module_is_refused_since_its_copies_do_not_train() -> None:
     scripted = torch.jit.script(plain())
     for given in (scripted, nn.Sequential(scripted), lambda: scripted):

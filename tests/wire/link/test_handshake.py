@@ -85,7 +85,7 @@ def test_what_is_changed_on_the_way_is_noticed(position: int) -> None:
     try:
         b.greeted([memoryview(hello)])
         a.welcomed(travel(b.welcome()))
-    except (LinkRefused, Malformed):
+    except LinkRefused, Malformed:
         return
     raise AssertionError("nobody noticed")
 
@@ -152,7 +152,7 @@ def test_no_mutated_hello_does_harm(data: st.DataObject) -> None:
         hello[data.draw(st.integers(0, len(hello) - 1))] = data.draw(st.integers(0, 255))
     try:
         b.greeted([memoryview(hello)])
-    except (Malformed, LinkRefused):
+    except Malformed, LinkRefused:
         pass
 
 

@@ -153,5 +153,5 @@ def test_a_damaged_file_gives_a_named_error(tmp_path_factory: pytest.TempPathFac
     path.write_bytes(whole[:at] + piece + whole[at + len(piece) :])
     try:
         load_value(path, Progress)
-    except (DataError, WrongType):
+    except DataError, WrongType:
         pass

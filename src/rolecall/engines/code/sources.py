@@ -14,7 +14,6 @@ from typing import Any
 
 from rolecall.app.importing import is_installed, modules, own_file
 from rolecall.core.errors import ConfigError
-from rolecall.core.syntax import parse_source
 from rolecall.engines.code.archive import Archive, list_sources, module_of, read_archive, refuse
 
 
@@ -36,7 +35,7 @@ def locate(top: str) -> list[Path]:
     """Return the file of a top-level module, or the directories of a package, without importing it."""
     try:
         spec = importlib.util.find_spec(top)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return []
     if spec is None:
         return []
@@ -144,7 +143,7 @@ def _read_package(top: str, unchanged_since: float | None = None) -> Archive | C
 
 def _list_imports(source: bytes) -> Iterator[str]:
     with suppress(SyntaxError, ValueError, RecursionError):  # reported if the module is ever imported
-        for node in ast.walk(parse_source(source)):
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom) and node.module and not node.level:

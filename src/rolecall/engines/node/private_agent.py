@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App, RoleSpec
 from rolecall.app.structure import calls
+from rolecall.core.annotations import signature_of
 from rolecall.core.channels import Channel, service
 from rolecall.core.context import CURRENT, caller
 from rolecall.core.data_layout import DataLayout
@@ -55,7 +55,7 @@ class PrivateAgent(SiteAgent):
     # ------------------------------------------------------------------------------------------ what leaves
 
     def _guard_handler(self, channel: Channel[Any, Any], handler: Callable[..., Any]) -> Callable[..., Any]:
-        signature = inspect.signature(handler)
+        signature = signature_of(handler)
 
         def guarded(*args: Any, **kwargs: Any) -> Any:
             # The operator's commands are made by this role itself.

@@ -104,7 +104,7 @@ def _list_fields(saved: TypedValue) -> tuple[str, ...]:
     try:
         head = saved.list_segments()[0]
         return tuple(msgspec.msgpack.decode(split(head)[1], type=_SavedFields).state or ())
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, IndexError):  # decoding it reports any damage
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError, IndexError:  # decoding it reports any damage
         return ()
 
 

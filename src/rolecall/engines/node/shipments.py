@@ -95,7 +95,7 @@ class SegmentCollector:
             if self._whole is None:
                 try:
                     self._whole = np.empty(self._sizes[0], np.uint8)
-                except (MemoryError, ValueError):
+                except MemoryError, ValueError:
                     raise Malformed(f"There is no memory for an array of {self._sizes[0]:,} bytes.") from None
             self._whole[self._filled : self._filled + len(piece)] = piece
             self._filled += len(piece)

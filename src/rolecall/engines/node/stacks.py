@@ -38,7 +38,7 @@ def offer_stacks() -> None:
         import fcntl
 
         descriptor = create_memory_file(_NAME)
-    except (ImportError, OSError):  # the node runs all the same, and is reported as silent without the place
+    except ImportError, OSError:  # the node runs all the same, and is reported as silent without the place
         return
     fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_APPEND)
     faulthandler.register(_SIGNAL, descriptor, all_threads=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 from collections.abc import Sequence
 from typing import Any, Final, cast
@@ -10,6 +9,7 @@ from typing import Any, Final, cast
 from rolecall.app.importing import load
 from rolecall.app.spec import App
 from rolecall.app.structure import role_ids
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError, nearest
 from rolecall.core.ids import matches
 from rolecall.core.options import check_number
@@ -94,8 +94,8 @@ def _parse(text: str, app: App) -> Offloading:
 
     name, *items = (part.strip() for part in text.split(","))
     policy_class = _find_policy(name, app)
-    own_names = list(inspect.signature(Offloading).parameters)[1:]
-    policy_names = list(inspect.signature(policy_class).parameters)
+    own_names = list(signature_of(Offloading).parameters)[1:]
+    policy_names = list(signature_of(policy_class).parameters)
     own: dict[str, Any] = {}
     of_policy: dict[str, Any] = {}
     for item in items:

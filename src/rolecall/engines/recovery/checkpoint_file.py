@@ -249,7 +249,7 @@ def _parameters_beside(directory: Path) -> dict[str, str]:
     file = directory / "app.yaml"
     try:
         tree = read(file.read_text(encoding="utf-8"), str(file)).tree
-    except (OSError, UnicodeDecodeError, ConfigError):  # only a run directory has it, and resuming does not need it
+    except OSError, UnicodeDecodeError, ConfigError:  # only a run directory has it, and resuming does not need it
         return {}
     parameters = tree.get("parameters") if isinstance(tree, dict) else None
     return describe_parameters(parameters) if isinstance(parameters, dict) else {}

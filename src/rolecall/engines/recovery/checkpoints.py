@@ -682,7 +682,7 @@ def _in_short(value: Any) -> str:
         return str(value)
     try:
         return f"{type(value).__name__} of {len(value)}"
-    except (TypeError, NotImplementedError):  # it has no length, such as a stream
+    except TypeError, NotImplementedError:  # it has no length, such as a stream
         return type(value).__name__
 
 

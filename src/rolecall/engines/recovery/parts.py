@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from contextlib import suppress
 from numbers import Real
@@ -12,6 +11,7 @@ from rolecall.app.population import sample_roles
 from rolecall.app.portable import imported
 from rolecall.app.saved_objects import describe_function, pack_small_object
 from rolecall.app.spec import App
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 
 _KINDS: Final = ("rule", "optimizer", "objective", "transforms")
@@ -52,7 +52,7 @@ def _describe(part: object) -> str:
     """Name a part with those arguments that its application file would hold, except for texts of a user's class."""
     attributes = getattr(part, "__dict__", {}) if pack_small_object(part) else {}
     is_own = type(part).__module__.startswith("rolecall.")
-    shown = {name: _show(attributes.get(name), is_own) for name in inspect.signature(type(part).__init__).parameters}
+    shown = {name: _show(attributes.get(name), is_own) for name in signature_of(type(part).__init__).parameters}
     settings = [f"{name}={text}" for name, text in shown.items() if text]
     return f"{_name(part)}({', '.join(settings)})" if settings else _name(part)
 

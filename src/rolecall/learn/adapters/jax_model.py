@@ -211,7 +211,8 @@ def _call_loss(loss: Any, train: bool, tree: Any, batch: SeededBatch) -> tuple[A
     offered = {"key": _import_jax()[0].random.key(batch.seed), "train": train}
     taken = {name: value for name, value in offered.items() if name in signature_of(loss).parameters}
     found = loss(tree, batch.x, batch.y, **taken)
-    value, metrics, state = (*(found if isinstance(found, tuple) else (found,)), {}, {})[:3]
+    parts: list[Any] = [*(found if isinstance(found, tuple) else (found,)), {}, {}]
+    value, metrics, state = parts[:3]
     if np.ndim(value) or not isinstance(metrics, Mapping) or any(isinstance(m, Mapping) for m in metrics.values()):
         hint = "Return the mean loss, `(loss, metrics)` or `(loss, metrics, state)`, with a dict of numbers as metrics"
         raise ConfigError("JaxModel", "the loss function returned something else than a loss and metrics", hint=hint)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import inspect
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any, Final, Self
 
 import numpy as np
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.context import stop_if_cancelled
 from rolecall.core.errors import CallerError, ConfigError, nearest, summary_of
 from rolecall.core.imports import require_package
@@ -205,7 +205,7 @@ class SklearnModel(ModelAdapter):
             return np.where(np.isin(self._classes, y), values, np.nan) if "recall_score" in repr(scorer) else values
         if np.shape(found) in (whole, values.shape):
             return found
-        labels = inspect.signature(metric).parameters.get("labels") if callable(metric) else None
+        labels = signature_of(metric).parameters.get("labels") if callable(metric) else None
         if labels is None or labels.default is not None or np.asarray(found).dtype.kind != "i":  # only counts are 0
             raise ValueError("its shape depends on the classes in the data")
         return _make_scorer(partial(metric, labels=self._classes), estimator)(estimator, x, y)
@@ -258,7 +258,7 @@ def _make_scorer(metric: Any, estimator: Any) -> Any:
             hint = f"Give a function, or one of sklearn.metrics.get_scorer_names().{nearest(str(metric), known)}"
             raise ConfigError("SklearnModel", f"there is no scorer {metric!r}", hint=hint)
         return metrics.get_scorer(metric)
-    first, second, *_ = *inspect.signature(metric).parameters, "", ""
+    first, second, *_ = *signature_of(metric).parameters, "", ""
     if first == "estimator":
         return metric
     if "log_loss" in getattr(getattr(metric, "func", metric), "__name__", ""):  # older releases call it `y_pred`

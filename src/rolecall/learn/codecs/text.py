@@ -10,7 +10,6 @@ from typing import Any, TypeAlias
 
 from rolecall.core.errors import ConfigError, RolecallError, nearest, summary_of
 from rolecall.core.import_guard import check_import
-from rolecall.core.syntax import parse_source
 
 Makers: TypeAlias = Mapping[str, Callable[..., Any]]
 
@@ -48,7 +47,7 @@ def imported_names(text: str) -> list[str]:
     """Return the `module:Class` names that building a text imports, for the import policy of a node."""
     try:
         nodes = list(ast.walk(_parse(text)))
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return []
     inner = [node.value for node in nodes if isinstance(node, ast.Attribute)]
     return [_import_name(node) for node in nodes if isinstance(node, ast.Attribute) and node not in inner]
@@ -57,7 +56,7 @@ def imported_names(text: str) -> list[str]:
 def _parse(text: str) -> ast.expr:
     if len(text) > _LONGEST:
         raise ValueError(f"it has {len(text):,} characters, at most {_LONGEST:,} are allowed")
-    tree: ast.Expression = parse_source(_COLON.sub(lambda found: found[1] or ".", text.strip()), mode="eval")
+    tree = ast.parse(_COLON.sub(lambda found: found[1] or ".", text.strip()), mode="eval")
     return tree.body
 
 

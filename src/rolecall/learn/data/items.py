@@ -7,7 +7,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -15,10 +15,11 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
-from rolecall.core.caching import per_run, unlocked_property
+from rolecall.core.caching import per_run
 from rolecall.core.error_summary import guard_reader
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
+from rolecall.core.protocols import conforms
 from rolecall.core.randomness import PrivateRandom, is_packaged
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import LABELS, ArrayDataset, Dataset, Indices, class_labels, to_numpy
@@ -356,20 +357,20 @@ def _join_labels(batches: Sequence[Any]) -> Array | None:
             return None
     try:
         return np.concatenate([np.atleast_1d(to_numpy(labels)) for labels in batches])
-    except (TypeError, ValueError):  # sparse or ragged
+    except TypeError, ValueError:  # sparse or ragged
         return None
 
 
 class _Column(NDArrayOperatorsMixin):
     """Half of an `ItemDataset`: an array in all but its class, read once somebody looks at it.
 
-    That may mean to read all files, and `isinstance(data, Dataset)` alone asks for both halves.
+    That may mean to read all files, and a mere `hasattr(data, "x")` asks for it.
     """
 
     def __init__(self, data: ItemDataset, part: _Part) -> None:
         self._data, self._part = data, part
 
-    @unlocked_property
+    @cached_property
     def _array(self) -> Array:
         return self._data.column(self._part)
 
@@ -534,7 +535,7 @@ def read_in_order(data: Dataset, read: Callable[[Indices], T], size: int) -> Ite
     for indices in np.split(np.arange(len(data)), range(size, len(data), size)):
         try:
             batches = [read(indices)]
-        except (CallerError, RuntimeError, ValueError):
+        except CallerError, RuntimeError, ValueError:
             if (own := loader_batch_size(data) or size) >= len(indices):
                 raise
             batches = [*map(read, np.split(indices, range(own, len(indices), own)))]
@@ -567,7 +568,7 @@ def dataset_of(given: object) -> Dataset:
 def _is_data(given: object) -> bool:
     if any(is_of_torch(given, name) for name in ("Dataset", "DataLoader")):
         return True
-    return is_hugging(given, "Dataset") or is_hugging(given, "IterableDataset") or isinstance(given, Dataset)
+    return is_hugging(given, "Dataset") or is_hugging(given, "IterableDataset") or conforms(given, Dataset)
 
 
 def _with_held_out(data: Dataset, held_out: Dataset) -> Dataset:
@@ -591,7 +592,7 @@ def _convert(given: object) -> Dataset:
     is_known = is_loader or is_of_torch(given, "Dataset") or is_hugging(given, "Dataset")
     if is_known and hasattr(given, "__len__"):  # before it is asked for x and y, which may lack its transforms
         return ItemDataset(given, **options)
-    if isinstance(given, Dataset):
+    if conforms(given, Dataset):
         return given if _is_plain(given) else ItemDataset(given)
     if is_hugging(given, "DatasetDict"):
         names = ", ".join(cast("Mapping[str, object]", given))
@@ -634,7 +635,7 @@ def _is_other_item(given: Any, at: int, x: Any, y: Any) -> bool:
     """Return whether `given[at]` is a sample with a label, and not `(x[at], y[at])`."""
     try:
         item = given[at]
-    except (KeyError, TypeError):  # it is indexed by names
+    except KeyError, TypeError:  # it is indexed by names
         return False
     if not isinstance(item, tuple | list | Mapping):
         return False

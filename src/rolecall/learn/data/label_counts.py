@@ -27,7 +27,7 @@ def count_labels(data: object) -> dict[str, int]:
     try:
         stored = _find_stored_labels(data)
         labels = None if stored is None or is_regression(data) else class_labels(stored)
-    except (TypeError, ValueError, IndexError, RuntimeError):  # `targets` of a user's data set can be anything
+    except TypeError, ValueError, IndexError, RuntimeError:  # `targets` of a user's data set can be anything
         return {}
     if labels is None or stored is None:
         return {}

@@ -94,7 +94,7 @@ def read_leaf(
         DataError: a file is missing, damaged, or of another dataset.
     """
     where = f"read_leaf({name!r})"
-    if name not in _NAMES:
+    if str(name) not in _NAMES:
         hint = f"Choose one of {', '.join(_NAMES)}.{nearest(name, _NAMES)}"
         raise ConfigError(where, "there is no such dataset", hint=hint)
     if (images is None) == (name == "celeba"):

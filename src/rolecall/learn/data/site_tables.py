@@ -124,7 +124,7 @@ class SiteTable:
             return None
         try:
             mean, deviation = map(float, as_tuple(given))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             mean = deviation = math.nan
         is_valid = math.isfinite(mean) and 0 < deviation < math.inf
         self._require(f"numeric[{column!r}]", given, is_valid, "a mean and a positive standard deviation")

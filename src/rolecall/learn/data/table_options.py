@@ -71,6 +71,6 @@ def make_file_options(caller: str, names: Sequence[str], given: Mapping[str, Any
 def _is_encoding(name: str) -> bool:
     try:
         codecs.lookup(name)
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return False
     return True

@@ -201,7 +201,7 @@ def table_test_set(files: Files, label: str | int, test: File, **options: Any) -
     `test` must not be among `files`.
     """
     if isinstance(files, str | os.PathLike) and Path(files) == Path(test):
-        return table_shard(test, label, **{**options, "client": None})
+        return table_shard(test, label, **dict[str, Any](options, client=None))
     if data_path(test).resolve() in (path.resolve() for path in find_tables(files, None)):
         problem = f"{test} is among the files of the clients, so table_shard would train on it"
         raise ConfigError("table_test_set", problem, hint="Move it elsewhere, or give files a pattern without it")

@@ -35,7 +35,7 @@ class FixedPoint:
         Raises:
             FixedPointOverflow: a value is not finite, or the sum of `summands` such values could wrap around.
         """
-        scaled = np.divide(values, self.step, dtype=np.float64)
+        scaled: Array = np.divide(np.asarray(values), self.step, dtype=np.float64)
         (np.trunc if truncate else np.rint)(scaled, out=scaled)
         limit = (2 ** (self.bits - 1) - 1) // summands
         if not float(np.maximum(scaled.max(initial=0), -scaled.min(initial=0))) <= limit:

@@ -69,7 +69,7 @@ def never_reads_lr(function: object) -> bool:
         return False
     context = code.co_varnames[2]
     for step, following in pairwise(dis.get_instructions(code)):
-        names = step.argval if isinstance(step.argval, tuple) else (step.argval,)  # Python 3.13 loads two at once
+        names = step.argval if isinstance(step.argval, tuple) else (step.argval,)  # one step may load two
         reads_other = following.opname == "LOAD_ATTR" and following.argval in _BESIDE_LR
         if context in (names[:-1] if reads_other else names):
             return False

@@ -217,11 +217,8 @@ def _is_compiling() -> bool:
 def _never_compile(function: Callable[..., Any]) -> None:
     """Keep `torch.compile` from tracing a function that torch calls back, and its callees, without importing it."""
     frames: Any = torch._C._dynamo.eval_frame
-    if hasattr(frames, "set_code_exec_strategy"):
-        skip = frames._FrameAction.SKIP
-        frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
-    else:  # torch 2.6
-        frames.skip_code(function.__code__)
+    skip = frames._FrameAction.SKIP
+    frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
 
 
 # ------------------------------------------------------------------------------------------------------- optimizations

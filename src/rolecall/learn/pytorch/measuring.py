@@ -10,6 +10,7 @@ import torch
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
 from rolecall.core.notices import warn_once
+from rolecall.core.protocols import conforms
 from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.metrics import MOST_METRICS, as_number, metrics_fault
@@ -52,7 +53,7 @@ def checked_metrics(metrics: Any) -> Metrics:
         if isinstance(metric, type):
             hint = f"Give an instance, such as {metric.__name__}()"
             raise ConfigError("TorchModel", f"metric {name!r} is a class", hint=hint)
-        if not callable(metric) and not isinstance(metric, Accumulator):
+        if not callable(metric) and not conforms(metric, Accumulator):
             hint = "Give a function of outputs and targets, or an object with update() and compute()"
             raise ConfigError("TorchModel", f"metric {name!r} is a {type(metric).__name__}", hint=hint)
         if name == "loss":
@@ -62,7 +63,7 @@ def checked_metrics(metrics: Any) -> Metrics:
 
 def accumulators(metrics: Metrics) -> dict[str, Accumulator]:
     """Return the metrics that take batch after batch; functions would need the outputs of an epoch to be kept."""
-    return {name: metric for name, metric in metrics.items() if isinstance(metric, Accumulator)}
+    return {name: metric for name, metric in metrics.items() if conforms(metric, Accumulator)}
 
 
 class Measurement:
@@ -76,7 +77,7 @@ class Measurement:
         scale = scale or ("logits" if type(loss) is Logits else "unknown")
         self._objects = {name: MetricCopy(one, scale=scale) for name, one in accumulators(metrics).items()}
         self._updated: set[str] = set()
-        self._functions = {n: metric for n, metric in metrics.items() if not isinstance(metric, Accumulator)}
+        self._functions = {n: metric for n, metric in metrics.items() if not conforms(metric, Accumulator)}
 
     def add(self, outputs: Any, targets: torch.Tensor, loss: Criterion | None = None) -> None:
         """Take in a batch; `loss` is the one for this batch, where that is another."""

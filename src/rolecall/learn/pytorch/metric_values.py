@@ -39,7 +39,7 @@ def compute_value(metric: Any) -> Any:
     kind = type(metric).__name__ if type(metric).__module__.startswith("torchmetrics.") else ""
     try:
         value = (_rescale_r2(metric) if kind == "R2Score" else metric).compute()
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         if not is_summable(metric):
             raise
         return math.nan  # such as R² of one sample, whose states are still valid

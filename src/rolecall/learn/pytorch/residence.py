@@ -126,7 +126,7 @@ def _find_limit(device: torch.device) -> float:
         return int(given) * 10**6
     try:
         return int(torch.get_device_module(device).mem_get_info(device)[0])
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return UNKNOWN_FREE_BYTES
 
 
@@ -304,7 +304,7 @@ def _is_computable(layout: Layout) -> bool:
 def _has_float64(device: torch.device) -> bool:
     try:
         torch.zeros(1, dtype=torch.float64, device=device)
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return False
     return True
 

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from rolecall.core.protocols import conforms
 from rolecall.learn.pytorch.batching import has_hooks
 from rolecall.learn.pytorch.losses import Criterion
 from rolecall.learn.pytorch.measuring import Accumulator
@@ -108,7 +109,7 @@ def are_interchangeable_models(first: Mapping[str, Any], second: Mapping[str, An
     pairs = [(first[name], second[name]) for name in first if name not in ("_metrics", "_make")]
     for name, metric in first["_metrics"].items():
         other = second["_metrics"][name]
-        if isinstance(metric, Accumulator):  # it is copied and reset before each use
+        if conforms(metric, Accumulator):  # it is copied and reset before each use
             pairs.append((type(metric), type(other)))
         else:
             pairs.append((metric, other))

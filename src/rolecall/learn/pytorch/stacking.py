@@ -335,7 +335,7 @@ def _losses(loss: Criterion, outputs: Any, targets: Any, sizes: Sequence[int]) -
         targets = targets.masked_fill(is_padding.to(targets.device), label)
     try:
         found: torch.Tensor = vmap(loss)(outputs, targets)
-    except (RuntimeError, ValueError, CallerError):  # it looks at values, as that of `bce` does, or has no targets
+    except RuntimeError, ValueError, CallerError:  # it looks at values, as that of `bce` does, or has no targets
         found = torch.stack([loss(*_row((outputs, targets), at, sizes)) for at in range(len(sizes))])
     return found.reshape(len(sizes))
 

@@ -7,6 +7,7 @@ from functools import partial
 
 from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
+from rolecall.core.protocols import conforms
 from rolecall.learn.codecs.base import Codec
 from rolecall.learn.codecs.names import CODECS
 from rolecall.learn.codecs.text import Makers, build
@@ -71,7 +72,7 @@ def make_sharing(given: Sharing | Codec | str | None = None) -> Sharing:
         made = build(given, "sharing", {**CODECS, **METHODS}, {**CODECS, **SCHEDULES})
     if isinstance(made, type):
         raise ConfigError("sharing", f"{made.__name__} is a class", hint=f"Give an instance: {made.__name__}()")
-    if isinstance(made, Sharing):
+    if conforms(made, Sharing):
         return made
     if isinstance(made, Codec):
         return Full(made) if getattr(made, "encodes_models", False) else Choco(codec=made, warm_start=True)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeAlias
 
 import numpy as np
 
+from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import check_fraction, check_integer
 
@@ -82,8 +82,8 @@ def check_schedule(who: object, fraction: float | FractionSchedule) -> float | F
     if not callable(fraction):
         return check_fraction(who, "fraction", fraction)
     try:
-        inspect.signature(fraction).bind(1, None)
-    except (TypeError, ValueError):
+        signature_of(fraction).bind(1, None)
+    except TypeError, ValueError:
         problem = "fraction is a function that does not take (round, rng)"
         raise ConfigError(type(who).__name__, problem, hint="Write it as lambda round, rng: ...") from None
     return fraction

@@ -6,6 +6,8 @@ import copy
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import repeat
+from operator import length_hint
 from typing import Any, Final
 
 from rolecall.runtime.hosting.anchors import find_anchors
@@ -207,7 +209,9 @@ def compute_plain_digest(value: Any) -> bytes:
 def has_hidden_position(value: Any) -> bool:
     """Return whether an object is an iterator whose digest does not show how far it has advanced."""
     with suppress(Exception):  # of the object
-        return is_iterator(owner := find_owner(value)) and bool(SnapshotPacker(owner, {}).problems)
+        if type(owner := find_owner(value)) is repeat and length_hint(owner, -1) < 0:  # endless, so without a position
+            return False
+        return is_iterator(owner) and bool(SnapshotPacker(owner, {}).problems)
     return False
 
 

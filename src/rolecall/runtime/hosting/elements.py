@@ -571,5 +571,5 @@ def _takes_seed(make: Callable[..., Any]) -> bool:
         return "seed" in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     try:
         return "seed" in signature_of(make).parameters
-    except (TypeError, ValueError):  # some builtins have no signature to look at
+    except TypeError, ValueError:  # some builtins have no signature to look at
         return False

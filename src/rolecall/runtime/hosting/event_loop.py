@@ -59,7 +59,7 @@ def handled(handlers: Mapping[int, Callable[..., Any]]) -> Iterator[None]:
 
 
 def _forget_in_child() -> None:
-    """Leave the event loop to the parent, which Python does by itself from 3.12 on, and its signal handlers too."""
+    """Leave the event loop and its signal handlers to the parent."""
     signal.set_wakeup_fd(-1)
     asyncio._set_running_loop(None)
     for number, handler, before in reversed(_replaced):

@@ -358,7 +358,7 @@ def _cancel_all(loop: VirtualLoop) -> None:
         if tasks:
             loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
         loop.run_until_complete(loop.shutdown_asyncgens())
-    except (Stuck, Endless):
+    except Stuck, Endless:
         pass
     for task in tasks:
         if task.get_name() != "main" and task.done() and not task.cancelled() and task.exception() is not None:

@@ -279,7 +279,7 @@ class Scheduler:
         self.steps += 1
         try:
             target.context(kind).run(target.arrive)
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             raise
         except BaseException as error:
             told = {"message": f"something failed as it arrived: {target!r}", "exception": error}

@@ -327,7 +327,7 @@ class _Medium(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
                 raise ConfigError(where, f"it is {value}", hint="Give a fraction below 1; `cut` loses everything")
         try:
             trace = tuple((float(at_s), float(share)) for at_s, share in self.trace)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ConfigError("trace", "it is not a list of pairs", hint="Give (seconds, fraction) in each") from None
         msgspec.structs.force_setattr(self, "trace", trace)
         check_trace(trace, self.period_s)

@@ -14,6 +14,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from rolecall.core.context import HERE
 from rolecall.sim.loop.loop import VirtualLoop
@@ -345,6 +346,7 @@ class _Connecting:
             return
         self._connection.back.carry(HEADER_BYTES, self._answered)
         self._accepted = self._end(self._dst, server.factory(), self._connection.back)
+        server.clients[self._number] = self._accepted
         self._accepted.get_protocol().connection_made(self._accepted)
 
     def _answered(self) -> None:
@@ -383,6 +385,7 @@ class MemoryServer(asyncio.AbstractServer):
 
     def __init__(self, net: BytesTransport, node: str, host: str, port: int, factory: Factory) -> None:
         self._net, self.node, self.host, self.port, self.factory = net, node, host, port, factory
+        self.clients = WeakValueDictionary[int, MemoryTransport]()
 
     @property
     def sockets(self) -> tuple[SimulatedListener, ...]:
@@ -401,6 +404,16 @@ class MemoryServer(asyncio.AbstractServer):
         """Accept no more connections; open ones stay."""
         if self.is_serving():
             del self._net.servers[self.node, self.port]
+
+    def close_clients(self) -> None:
+        """Close the accepted connections, after they have sent what was written."""
+        for client in list(self.clients.values()):
+            client.close()
+
+    def abort_clients(self) -> None:
+        """Close the accepted connections at once."""
+        for client in list(self.clients.values()):
+            client.abort()
 
     async def start_serving(self) -> None:
         """Do nothing: it has served since its creation."""

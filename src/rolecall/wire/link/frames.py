@@ -412,7 +412,7 @@ def _size_or_none(name: str, value: Any) -> int | None:
         encoded = _encoder.encode({name: value})
         _facts_decoder.decode(encoded)
         _check_levels(value, FREE_FORM_LEVELS - 1)
-    except (TypeError, ValueError, OverflowError, NotImplementedError, RecursionError, Malformed):
+    except TypeError, ValueError, OverflowError, NotImplementedError, RecursionError, Malformed:
         return None
     except msgspec.DecodeError:
         return None

@@ -165,7 +165,7 @@ class SharedLane:
             raise Malformed(f"A payload goes beyond segment {shared.segment:,} of shared memory.")
         weakref.finalize(leased, _end, weakref.ref(self), shared.lease).atexit = False
         self.received_bytes += size
-        whole = memoryview(leased)  # type: ignore[arg-type]
+        whole = memoryview(leased)
         return [whole[offset : offset + length] for offset, length in shared.places]
 
     def end_lease(self, lease: int) -> None:

@@ -193,7 +193,7 @@ class SharedSocket:
             return False
         try:
             data, ancillary, flags, _ = self._socket.recvmsg(MESSAGE_BYTES, _ANCILLARY_BYTES, socket.MSG_CMSG_CLOEXEC)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return False
         except OSError as error:
             self._fail(error)
@@ -283,7 +283,7 @@ class SharedListener:
     def _accept(self) -> None:
         try:
             connected, _ = self._socket.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        except BlockingIOError, InterruptedError, ConnectionAbortedError:
             return
         except OSError:
             self._loop.remove_reader(self._socket.fileno())

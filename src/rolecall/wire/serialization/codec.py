@@ -137,6 +137,9 @@ def decoder_for(hint: Any, where: str) -> msgspec.msgpack.Decoder[Any]:
             if "unhashable" not in str(error):
                 raise
             return _new_decoder(hint)  # Annotated with something that cannot be hashed
+    except RecursionError:
+        problem = f"{type_name(hint)} uses a type alias that contains itself, which cannot be decoded"
+        raise DeclarationError(where, problem, hint="Declare a msgspec.Struct that contains itself") from None
     except (TypeError, NameError) as error:
         raise DeclarationError(
             where,

@@ -24,7 +24,7 @@ from msgspec.msgpack import Ext
 
 from rolecall.core.annotations import type_name
 from rolecall.core.errors import RolecallError
-from rolecall.core.python_internals import is_protocol, is_runtime_protocol
+from rolecall.core.python_internals import is_runtime_protocol
 from rolecall.core.tensor_buffers import DTYPES, TensorSpec, name_dtype
 from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.devices import restore_device
@@ -386,7 +386,7 @@ def dec_hook(hint: Any, found: Any) -> Any:
     target = typing.get_origin(hint) or hint
     if not isinstance(target, type):
         return found  # a TypeVar: nothing to check it by
-    if is_protocol(target) and not is_runtime_protocol(target):
+    if typing.is_protocol(target) and not is_runtime_protocol(target):
         raise TypeError(f"{type_name(target)} is a Protocol without @runtime_checkable, and cannot be checked")
     if issubclass(target, np.ndarray):
         return _as_array(hint, target, found.cpu().numpy() if is_torch(found) else found)

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import os
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Buffer, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 import msgspec
 import numpy as np
@@ -20,9 +20,6 @@ from rolecall.core.errors import DataError
 from rolecall.core.files import write_whole
 from rolecall.core.tensor_buffers import safetensors_header
 from rolecall.wire.serialization.extensions import Segment
-
-if TYPE_CHECKING:
-    from typing_extensions import Buffer
 
 CHECKSUM: Final = "rolecall.checksum"
 SEGMENTS: Final = "rolecall.segments"

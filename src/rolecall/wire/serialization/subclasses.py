@@ -71,7 +71,7 @@ def search_for(hint: Any) -> Search | None:
 def _search(hint: Any) -> Search | None:
     try:
         return _search_in(inspect.type_info(hint))
-    except (TypeError, NameError):  # no decoder takes that either
+    except TypeError, NameError, RecursionError:  # no decoder takes that either
         return None
 
 
@@ -174,7 +174,7 @@ def _search_fields(hint: Any) -> dict[str, Search | None]:
     try:
         info: Any = inspect.type_info(hint)
         return {field.encode_name: _search_in(field.type) for field in info.fields}
-    except (TypeError, NameError):  # no decoder takes it either
+    except TypeError, NameError, RecursionError:  # no decoder takes it either
         return {}
 
 

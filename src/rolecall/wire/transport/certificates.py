@@ -292,7 +292,7 @@ def _list_issued(folder: Path, authority: x509.Certificate) -> list[x509.Certifi
 def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return _named(certificate) is not None
 

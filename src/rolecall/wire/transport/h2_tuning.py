@@ -80,7 +80,7 @@ def has_direct_path() -> bool:
         h2.outbound_flow_control_window -= 2
         stream.outbound_flow_control_window -= 2
         is_open = stream.state_machine.state._name_ in _OPEN
-    except (AttributeError, KeyError):
+    except AttributeError, KeyError:
         return False
     return is_open and (h2.remote_flow_control_window(1), h2.local_flow_control_window(1)) == (65_534, 65_533)
 

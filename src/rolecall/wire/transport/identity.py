@@ -134,7 +134,7 @@ def has_ended(pid: int) -> bool:
         os.kill(pid, 0)
     except ProcessLookupError:
         return True
-    except (OSError, OverflowError):  # it belongs to another user, or the number is none
+    except OSError, OverflowError:  # it belongs to another user, or the number is none
         pass
     status = _status(pid)
     return bool(status) and status[_STATE] in "ZX" and int(status[_THREADS]) <= 1  # threads may outlive the first
@@ -208,7 +208,7 @@ class _Handshake(ssl.SSLObject):
             self.alerts.append(b"")
         try:
             super().do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise
         except ssl.SSLError:
             if self.alerts:

@@ -12,10 +12,9 @@ import itertools
 import mmap
 import os
 import stat
-import sys
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -54,8 +53,6 @@ PREFIX: Final = "rolecall"
 GRAIN_BYTES: Final = 1 << 20
 SUPPORTED: Final = not memory_files.why_unavailable()
 
-_UNTRACKED: dict[str, Any] = {"trackfd": False} if sys.version_info >= (3, 13) else {}  # one descriptor less
-
 
 class Segment:
     """A segment of this process, of `size` bytes, which may be written by way of `view`.
@@ -73,7 +70,7 @@ class Segment:
         self.fd = memory_files.create_memory_file(PREFIX)
         try:
             os.ftruncate(self.fd, size)
-            writable = mmap.mmap(self.fd, size, mmap.MAP_SHARED, mmap.PROT_READ | mmap.PROT_WRITE, **_UNTRACKED)
+            writable = mmap.mmap(self.fd, size, mmap.MAP_SHARED, mmap.PROT_READ | mmap.PROT_WRITE, trackfd=False)
             _seal(self.fd)
         except BaseException:
             self.close()
@@ -104,7 +101,7 @@ def map_readonly(fd: int, size: int) -> npt.NDArray[np.uint8]:
         raise Malformed(f"Shared memory of {size:,} bytes was announced, but {found.st_size:,} arrived.")
     if memory_files.get_seals(fd) & SEAL_SIZE != SEAL_SIZE:
         raise Malformed("Shared memory arrived whose size can still change.")
-    return np.frombuffer(mmap.mmap(fd, size, mmap.MAP_SHARED, mmap.PROT_READ, **_UNTRACKED), np.uint8)
+    return np.frombuffer(mmap.mmap(fd, size, mmap.MAP_SHARED, mmap.PROT_READ, trackfd=False), np.uint8)
 
 
 # --------------------------------------------------------------------------------------------------------- shared pool

@@ -19,6 +19,7 @@ from rolecall.app.spec import with_fields
 from rolecall.architectures.base.building.parameters import BuilderParameters
 from rolecall.architectures.base.building.sites import SiteNames
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
+from rolecall.core.annotations import signature_of
 from rolecall.core.call_text import means_none
 from rolecall.core.declarations import combined
 from rolecall.core.errors import ConfigError, nearest
@@ -184,7 +185,7 @@ class Architecture:
     def builder(self, function: F) -> F:
         """Decorate `app(model, data, **options)`: give it the signature and the help of the declared keywords."""
         keyword = inspect.Parameter.KEYWORD_ONLY
-        parameters = list(inspect.signature(function).parameters.values())[:2]
+        parameters = list(signature_of(function).parameters.values())[:2]
         lines: list[str] = []
         for name, each in self.keywords.items():
             parameters.append(inspect.Parameter(name, keyword, default=each.default, annotation=type_of(name, each)))

@@ -15,6 +15,7 @@ from rolecall.architectures.base.transforming import Transforming
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range, matches
 from rolecall.core.options import Configurable
+from rolecall.core.protocols import conforms
 from rolecall.learn import Trainable
 from rolecall.learn.objective_settings import apply_settings, read_settings
 from rolecall.learn.objectives import Objective, check_methods, require_support
@@ -66,7 +67,7 @@ def _with_objectives(
 ) -> rc.App:
     for objective in objectives:
         check_methods(objective)
-    if isinstance(build.model, Trainable) and not isinstance(build.model, type) and not hasattr(build.model, "forward"):
+    if conforms(build.model, Trainable) and not isinstance(build.model, type) and not hasattr(build.model, "forward"):
         require_support(build.model, objectives)
 
     def extend(name: str, spec: rc.RoleSpec) -> rc.RoleSpec:

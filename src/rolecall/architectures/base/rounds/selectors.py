@@ -199,7 +199,7 @@ class FastestSelector(_ShareSelector):
 
 def draw_members(rng: np.random.Generator, members: Sequence[rc.RoleId], count: int) -> list[rc.RoleId]:
     """Return `count` random members, in their order."""
-    return [members[at] for at in sorted(rng.choice(len(members), count, replace=False))]
+    return [members[at] for at in sorted(rng.choice(len(members), count, replace=False).tolist())]
 
 
 # --------------------------------------------------------------------------------------------------------- configuring

@@ -20,6 +20,7 @@ from rolecall.architectures.base.training.trainers import GradientTrainer, Local
 from rolecall.core.errors import CallerError, ConfigError, DeadlineExceeded
 from rolecall.core.groups import Within
 from rolecall.core.options import check_values
+from rolecall.core.protocols import conforms
 from rolecall.core.scores import HELD_OUT, TESTED_SAMPLES, add_prefixed
 from rolecall.core.site_policy import get_site_policy
 from rolecall.core.tensor_buffers import Array
@@ -296,7 +297,7 @@ class HeldOutTester(RoundHooks):
         """Log `client_accuracy`, `client_loss` and any other metrics of the round."""
         held_out: Dataset | None = getattr(self.data, "held_out", None)
         if held_out is not None and len(held_out):
-            if isinstance(self.model, Scorable):
+            if conforms(self.model, Scorable):
                 evaluate = computation(self.model.evaluate, self.model, held_out)
                 score = await self.compute(evaluate, self.personal(params), held_out, cost=len(held_out) / 3)
                 undefined = odd_metrics(score)  # one NaN would make the mean over the nodes NaN

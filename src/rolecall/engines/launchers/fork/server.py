@@ -131,7 +131,7 @@ class _Server:
         try:
             while self._step():
                 pass
-        except (ConnectionError, BrokenPipeError):
+        except ConnectionError, BrokenPipeError:
             pass  # the parent is gone
         finally:
             self._end_all()
@@ -271,7 +271,7 @@ def _signal_group(pid: int, number: int) -> None:
     """Send a signal to a node, and to all in its process group."""
     try:
         os.killpg(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         # The group is there a moment after the process, and macOS refuses signals to a group of zombies.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)

@@ -131,7 +131,7 @@ class KubernetesApi:
         """Return the objects that match."""
         return (await self._fetch(f"list {kind}s", "GET", self._url(kind), _select(labels, fields)))["items"] or []
 
-    async def watch(self, kind: str, labels: Selector = "") -> AsyncGenerator[tuple[str, Resource], None]:
+    async def watch(self, kind: str, labels: Selector = "") -> AsyncGenerator[tuple[str, Resource]]:
         """Yield "ADDED", "MODIFIED" or "DELETED" with an object, beginning with the objects that exist.
 
         The watch outlasts outages of the server. After it has expired, it yields what has changed meanwhile.
@@ -175,7 +175,7 @@ class KubernetesApi:
         response = await self._request(f"read the log of Pod {pod}", "GET", f"{self._url('Pod', pod)}/log", query)
         return await response.text("utf-8", "backslashreplace")
 
-    async def follow_logs(self, pod: str, container: str) -> AsyncGenerator[bytes, None]:
+    async def follow_logs(self, pod: str, container: str) -> AsyncGenerator[bytes]:
         """Yield the output of a started container until it has ended. Reconnecting repeats no lines."""
         action, url = f"read the log of Pod {pod}", f"{self._url('Pod', pod)}/log"
         position, is_running = _LogPosition(), True
@@ -217,7 +217,7 @@ class KubernetesApi:
         response = await self._request(action, method, url, query, body)
         try:
             return dict(json.loads(await response.read()))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             message = f"{self.client.configuration.host} does not answer like a Kubernetes API server"
             raise KubernetesError(self.namespace, action, response.status, message) from None
 
