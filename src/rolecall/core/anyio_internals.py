@@ -14,6 +14,8 @@ from typing import Any, Final, NoReturn, TypeVar, cast
 
 import anyio
 import anyio.from_thread
+import anyio.lowlevel
+import anyio.to_thread
 
 from rolecall.core.errors import ConfigError
 
@@ -44,6 +46,7 @@ def _find_task_states() -> Mapping[Any, Any] | None:
 
 
 _states = _find_task_states()
+_CAN_LEND_SCOPES: Final = _states is not None and hasattr(_eventloop, "threadlocals")
 
 
 def effective_deadline(loop: asyncio.AbstractEventLoop) -> float:
@@ -78,7 +81,7 @@ def list_tasks(scope: Any, end_s: float) -> Iterator[tuple[Any, float]]:
 
 def find_cancel_scope() -> object | None:
     """Return the current task's cancel scope for `run_in_scope`; None if it has none, or in an unknown release."""
-    if _states is None or not hasattr(_eventloop, "threadlocals"):
+    if _states is None or not _CAN_LEND_SCOPES:
         return None
     return getattr(_states.get(asyncio.current_task()), "cancel_scope", None)
 
@@ -87,6 +90,30 @@ def run_in_scope(scope: object, function: Callable[..., T], args: tuple[Any, ...
     """In a worker thread, call a function for another task than the one that has the thread, unless it is cancelled."""
     _eventloop.threadlocals.current_cancel_scope = scope  # anyio removes it with the thread's own work
     anyio.from_thread.check_cancelled()
+    return function(*args)
+
+
+async def run_in_thread(function: Callable[..., T], *args: Any, limiter: anyio.CapacityLimiter | None = None) -> T:
+    """Do what `anyio.to_thread.run_sync` does, but return at once if asyncio itself cancels the task.
+
+    anyio would wait for the thread, which cannot see that cancellation; now the caller can tell it to stop.
+    A cancel scope, which the thread does see, waits for it.
+    """
+    if not _CAN_LEND_SCOPES:
+        return await anyio.to_thread.run_sync(function, *args, limiter=limiter)
+    await anyio.lowlevel.checkpoint_if_cancelled()
+    scope = find_cancel_scope()
+    with anyio.CancelScope(shield=True):
+        try:
+            return await anyio.to_thread.run_sync(_lend, scope, function, args, abandon_on_cancel=True, limiter=limiter)
+        except asyncio.CancelledError as error:
+            error.__traceback__ = None  # `asyncio.wait` refers to the task, and that cycle would keep the arguments
+            raise
+    raise AssertionError("nothing cancels this scope")
+
+
+def _lend(scope: object, function: Callable[..., T], args: tuple[Any, ...]) -> T:
+    _eventloop.threadlocals.current_cancel_scope = scope
     return function(*args)
 
 
@@ -146,7 +173,7 @@ def patch_anyio(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
 
         raise ConfigError(
             f"anyio {version('anyio')}", f"simulations do not support this release (it has no {', '.join(missing)})",
-            hint="Install anyio 4.16, or a later release of rolecall. The other engines run with it",
+            hint="Install anyio 4.17, or a later release of rolecall. The other engines run with it",
         )  # fmt: skip
     _patch_once(virtual, refuse)
 
@@ -210,7 +237,7 @@ def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
             cancelled._has_new_tasks = True
         return real_spawn(group, *args, **options)
 
-    async def run_in_thread(
+    async def run_sync(
         cls: Any, func: Callable[..., Any], args: tuple[Any, ...], abandon_on_cancel: bool = False, limiter: Any = None
     ) -> Any:
         loop = asyncio.get_running_loop()
@@ -232,6 +259,6 @@ def _patch_once(virtual: Any, refuse: Callable[[str, str], NoReturn]) -> None:
         return real_await_back(func, args, token)
 
     _backend.CancelScope, _backend.TaskGroup._spawn = SerialScope, spawn
-    methods: list[Callable[..., Any]] = [run_in_thread, call_back, await_back]
+    methods: list[Callable[..., Any]] = [run_sync, call_back, await_back]
     for name, method in zip(_THREAD_METHODS, methods, strict=True):
         setattr(_backend.AsyncIOBackend, name, classmethod(method))

@@ -18,6 +18,7 @@ from rolecall.app.portable import portable
 from rolecall.app.resolution import Deployment
 from rolecall.app.spec import App
 from rolecall.app.structure import calls, device_of, first_nodes, network_of
+from rolecall.core.anyio_internals import run_in_thread
 from rolecall.core.channels import service
 from rolecall.core.errors import NodeLost, RolecallError, list_some
 from rolecall.core.ids import RoleId
@@ -491,7 +492,7 @@ class _Aside:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._relay)
             try:
-                ending, failure = await anyio.to_thread.run_sync(self._simulate), None
+                ending, failure = await run_in_thread(self._simulate), None
             except Exception as error:  # raised below: the task group would wrap it
                 ending, failure = None, error
             tasks.cancel_scope.cancel()

@@ -48,7 +48,7 @@ class ActivityProbe:
         try:
             tasks = [(task, end_s - now_s) for scope in scopes for task, end_s in list_tasks(scope, inf)]
             found = [self._is_busy(task, timeout_s, least_s) for task, timeout_s in tasks]
-        except (AttributeError, KeyError):  # another release of asyncio or anyio
+        except AttributeError, KeyError:  # another release of asyncio or anyio
             return True
         return any(found) or not self._awaited <= before
 
@@ -121,7 +121,7 @@ def _list_suspended(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
     while True:
         if (frame := getattr(awaited, "cr_frame", None)) is not None:
             yield awaited, frame
-            awaited = awaited.cr_await
+            awaited = None if frame.f_code.co_name == _IN_THREAD else awaited.cr_await  # however anyio waits there
         elif (generator := _find_users_generator(awaited)) is not None:
             yield generator, generator.ag_frame
             awaited = generator.ag_await
@@ -139,7 +139,7 @@ def _find_users_generator(awaited: Any) -> Any | None:
 
 
 def _list_timeouts(task: asyncio.Task[Any]) -> Iterator[float]:
-    """Yield the seconds left of each `asyncio.timeout` that a task has entered, as `wait_for` does from Python 3.12.
+    """Yield the seconds left of each `asyncio.timeout` that a task has entered, as `wait_for` does.
 
     Only the stack of the coroutine refers to it, through its `__aexit__`.
     """

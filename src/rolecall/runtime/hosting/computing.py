@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+import weakref
+from collections import deque
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from contextvars import Context, copy_context
@@ -16,6 +18,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import anyio
 import anyio.to_thread
 
+from rolecall.core.anyio_internals import run_in_thread
 from rolecall.core.context import CURRENT, PRIORITY, Batchable, Computation, Priority
 from rolecall.core.ids import RoleId
 from rolecall.core.vector_math import initialize_vector_math
@@ -223,7 +226,8 @@ class Threads:
             self._exclusive += 1
             self._released.clear()
         try:
-            return await _to_thread(_run_timed, function, args, self._first)
+            async with self._first:
+                return await _to_thread(_run_timed, function, args, self._unlimited)
         finally:
             if priority is Priority.EXCLUSIVE:
                 asyncio.get_running_loop().call_later(HANDOVER_S, self._release)
@@ -258,21 +262,25 @@ async def _to_thread(
 
     Its error comes back as a value: with anyio's frames it would form a cycle, which keeps the job's models.
     """
-    errors: list[BaseException] = []
-    result = await anyio.to_thread.run_sync(_catch, run, function, args, errors, limiter=limiter)
+    errors = deque[BaseException]()
+    result = await run_in_thread(_catch, run, function, args, weakref.ref(errors), limiter=limiter)
     if errors:
         raise errors.pop()
     return result
 
 
 def _catch(
-    run: Callable[..., Any], function: Callable[..., Any], args: tuple[Any, ...], errors: list[BaseException]
+    run: Callable[..., Any],
+    function: Callable[..., Any],
+    args: tuple[Any, ...],
+    errors: weakref.ref[deque[BaseException]],
 ) -> Any:
     try:
         return run(function, args)
     except _JOB_ERRORS as error:
-        errors.append(error)
-        del errors  # a caller that asyncio has cancelled never takes it out
+        if (kept := errors()) is not None:
+            kept.append(error)
+        del kept  # a caller that asyncio has cancelled never takes it out, and the error refers to this frame
         return None
 
 
@@ -319,7 +327,7 @@ def _unwrap_partial(function: Callable[..., Any]) -> Callable[..., Any]:
 def _kind_of(function: Callable[..., Any], cost: float | None) -> Hashable:
     """Return what calls of any role have in common that take about equally long; it keeps none of their data alive."""
     function = _unwrap_partial(function)
-    code = getattr(function, "__code__", None) or getattr(function, "__qualname__", None) or type(function)
+    code: object = getattr(function, "__code__", None) or getattr(function, "__qualname__", None) or type(function)
     return code, frexp(cost)[1] if isinstance(cost, int | float) else None
 
 
