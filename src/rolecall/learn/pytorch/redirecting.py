@@ -55,7 +55,7 @@ def _draw(overload: Any, place: int | None, keys: Any, *args: Any, **kwargs: Any
         tensor = next(each for each in (*args, *kwargs.values()) if isinstance(each, torch.Tensor))
         is_default = find_watch_owner() is not None and tensor.is_cpu
     else:
-        is_default = internals.identify_generator(given) in _ALIASES
+        is_default = given is _DEFAULT or internals.identify_generator(given) in _ALIASES
     if is_default and is_keyword:
         kwargs["generator"] = _find_generator()
     elif is_default:
