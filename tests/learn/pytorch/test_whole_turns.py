@@ -130,6 +130,36 @@ def test_indirect_writes_are_found(function):
     assert find_shared_state(function) is not None
 
 
+def assign_item(key, value, shared={}):  # noqa: B006
+    shared[key] = value
+
+
+def assign_computed_item(key, value, shared={}):  # noqa: B006
+    shared[key + value] = 1 + value
+
+
+def assign_constant(key, shared={}):  # noqa: B006
+    shared[key] = 1
+
+
+def call_in_argument(value, shared={}):  # noqa: B006
+    return max(value, shared.pop(value))
+
+
+def assign_at_shared_key(own, shared=3):
+    own[shared] = 1
+
+
+def pass_to_own_write(own, value, shared=3):
+    own.add_(value, shared)
+
+
+def test_a_write_is_found_for_the_right_one_of_two_adjacent_variables():
+    for function in assign_item, assign_computed_item, assign_constant, call_in_argument:
+        assert "writes to `shared" in find_shared_state(function)
+    assert find_shared_state(assign_at_shared_key, pass_to_own_write) is None
+
+
 def test_training_and_tests_with_frozen_layers_do_not_wait_for_each_other():
     def evaluate(net, loader, context):
         time.sleep(0.02)

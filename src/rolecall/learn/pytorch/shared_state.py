@@ -15,7 +15,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import islice, takewhile
+from itertools import accumulate, islice, takewhile
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, Literal, TypeAlias, TypeGuard
 
@@ -37,7 +37,7 @@ _LOGGING_METHODS: Final = ("add", "append", "appendleft", "extend")
 _WRITING_METHODS: Final = ("clear", "fill", "insert", "pop", "popleft", "remove", "reset", "setdefault", "update")
 _VIEWING_METHODS: Final = ("detach", "flatten", "get", "numpy", "reshape", "view")
 _WRITES: Final = ("STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "DELETE_SUBSCR")
-_ATTRIBUTES: Final = ("LOAD_ATTR", "LOAD_METHOD")
+_NOT_CALLED: Final = ("init__", "__annotate_func__")
 _LIBRARY: Final = sysconfig.get_path("stdlib")
 _VISITS_MAX: Final = 2_000
 _ITEMS_MAX: Final = 20
@@ -97,7 +97,7 @@ def _list_assigned(own: CodeType) -> frozenset[tuple[str, bool]]:
 
 
 def _is_method(name: str, member: object) -> bool:
-    return isinstance(member, FunctionType | staticmethod | classmethod) and not name.endswith("init__")
+    return isinstance(member, FunctionType | staticmethod | classmethod) and not name.endswith(_NOT_CALLED)
 
 
 def _is_users(function: object) -> TypeGuard[FunctionType]:
@@ -118,14 +118,12 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
     if owner is not None and own.co_argcount:
         local[own.co_varnames[0]] = owner
     for code in list_codes(own):
-        steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+        steps = list(_list_steps(code))
         expressions = defaultdict[object, list[dis.Instruction]](list)
         for step in steps:
             expressions[_start(step)].append(step)  # an expression starts where its first name does
         for index, step in enumerate(steps):
-            name = (
-                step.argval[-1] if step.opname.startswith("LOAD_FAST") and type(step.argval) is tuple else step.argval
-            )
+            name = step.argval
             if step.opname == "STORE_GLOBAL" or (step.opname == "STORE_DEREF" and name in own.co_freevars):
                 yield name, None, "write"
             is_local = step.opname.startswith(("LOAD_FAST", "LOAD_DEREF"))
@@ -134,7 +132,7 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
                 continue
             value = known[name]
             yield name, value, None
-            for attribute in takewhile(lambda each: each.opname in _ATTRIBUTES, islice(steps, index + 1, None)):
+            for attribute in takewhile(lambda each: each.opname == "LOAD_ATTR", islice(steps, index + 1, None)):
                 if (inner := inspect.getattr_static(value, attribute.argval, _MISSING)) is _MISSING:
                     break
                 if inspect.ismethoddescriptor(inner) and not isinstance(value, ModuleType | type):
@@ -143,6 +141,28 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
                 yield name, value, None
             if not (isinstance(value, ModuleType) or inspect.isroutine(value)):
                 yield name, value, _find_write(expressions[_start(step)], value)
+
+
+def _list_steps(code: CodeType) -> Iterator[dis.Instruction]:
+    """Yield the instructions of some code, and two for each that Python has fused, as in `self.best = value`.
+
+    Fusing loses the position of the second name. The step that uses its value has it, unless it starts at another name.
+    """
+    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    starts: set[object] = set()
+    for index, step in enumerate(steps):
+        starts.add(_start(step))
+        if "_LOAD_FAST" not in step.opname:
+            yield step
+            continue
+        later = steps[index + 1 :]
+        depths = accumulate(dis.stack_effect(each.opcode, each.arg, jump=False) for each in later)
+        user = next((each for each, depth in zip(later, depths, strict=True) if depth <= 0), step)
+        first, second = step.argval
+        yield step._replace(argval=first)
+        yield step._replace(
+            opname="LOAD_FAST", argval=second, positions=None if _start(user) in starts else user.positions
+        )
 
 
 def _start(step: dis.Instruction) -> tuple[int | None, int | None]:
@@ -156,7 +176,7 @@ def _find_write(expression: list[dis.Instruction], value: object) -> _Write:
     for step in expression:
         if step.opname in _WRITES:
             return kind
-        if step.opname in _ATTRIBUTES:
+        if step.opname == "LOAD_ATTR":
             method = step.argval
         elif step.opname.startswith("CALL"):
             if method in _WRITING_METHODS or (method.endswith("_") and not method.endswith("__")):  # torch's, in place
