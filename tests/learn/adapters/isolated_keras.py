@@ -593,6 +593,11 @@ def test_a_frozen_layer_that_changes_is_refused():
         run(fedavg, lambda: make_linear("sgd", Drifting(trainable=False)), TARGETS, rounds=1)
 
 
+def test_unnamed_weights_have_the_same_names_in_each_copy():
+    first, second = (KerasModel(make_linear("sgd", Drifting())).parameters() for _ in range(2))
+    assert first.spec == second.spec and "0.variable" in first
+
+
 def test_a_function_makes_the_same_frozen_weights_for_all_roles():
     made = []
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 from collections.abc import Iterable, Iterator
@@ -62,7 +63,11 @@ class KerasModel(GradientAdapter):
         if not is_keras_model(model) or getattr(model, "optimizer", None) is None or not model.built:
             hint = "Begin it with keras.Input(shape), and call model.compile(optimizer, loss)"
             raise ConfigError("model", f"{type(model).__name__} is not a built and compiled Keras model", hint=hint)
-        names = [f"{index}.{weight.name}" for index, weight in enumerate(model.weights)]
+        # Keras numbers unnamed weights throughout a thread, so each copy of a model would have other names.
+        names = [
+            f"{index}.{re.sub(r'^variable_\d+$', 'variable', weight.name)}"
+            for index, weight in enumerate(model.weights)
+        ]
         values, parts = (dict(zip(names, each, strict=True)) for each in (_read(model.weights), _list_parts(model)))
         self._params = Tensors(values, parts)
         rate = getattr(model.optimizer, "learning_rate", None)  # a `MultiOptimizer` has several
