@@ -381,6 +381,25 @@ def test_loader_workers_draw_other_numbers_in_each_step() -> None:
     assert drawn[0] == drawn[2] != drawn[1]
 
 
+def draw_from_torch():
+    return torch.rand(())
+
+
+@pytest.mark.integration
+def test_loader_workers_start_as_the_loader_says_and_are_forked_otherwise():
+    methods = []
+
+    def train_and_note(module, loader, context):
+        methods.append(loader.multiprocessing_context.get_start_method())
+        return by_name(module, loader, context)
+
+    model, found = TorchModel(plain, train=train_and_note), []
+    for method in None, "spawn":
+        data = DataLoader(Noisy(draw_from_torch), batch_size=7, num_workers=1, multiprocessing_context=method)
+        found.append(model.fit(model.parameters(), dataset_of(data), seed=1).params)
+    assert methods == ["fork", "spawn"] and found[0] == found[1]
+
+
 def test_an_optimizer_whose_state_is_lost_after_each_step_is_reported(caplog: Any) -> None:
     def with_momentum(module: Any, loader: Any, context: TrainingContext) -> None:
         for x, y in loader:

@@ -1,4 +1,4 @@
-"""Processes that a role forks, as `multiprocessing` does by default."""
+"""Processes that a role forks, as `multiprocessing` and a `DataLoader` can."""
 
 from __future__ import annotations
 

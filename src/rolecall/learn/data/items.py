@@ -669,6 +669,8 @@ def _opened(loader: Any) -> tuple[Any, dict[str, Any]]:
         cure = "Move what it does to batches into collate_fn"
         warn_once(f"{type(loader).__name__}.__iter__ is not used, since each client gets a new DataLoader. {cure}.")
     loading = {name: getattr(loader, name) for name in _LOADING}
+    if (context := loader.multiprocessing_context) is not None:
+        loading["multiprocessing_context"] = context.get_start_method()
     options = {"collate": None if loader.collate_fn is data.default_collate else loader.collate_fn, "loading": loading}
     is_plain = type(batches) is data.BatchSampler
     if is_plain:

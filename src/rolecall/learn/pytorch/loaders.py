@@ -7,6 +7,7 @@ given, so all that rolecall adds (the order, cancellation) is in the sampler.
 from __future__ import annotations
 
 import copy
+import multiprocessing
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, partial
@@ -62,6 +63,9 @@ def make_loader(
         may_warn = not (options.get("num_workers") and data.name in _COLLATED)  # each new worker would warn again
         options["collate_fn"] = data.collate or (partial(_collate_for_function, data) if may_warn else data.batch)
         _COLLATED.add(data.name)
+        if options.get("num_workers") and _find_start_method() == "forkserver":
+            # Python's default on Linux would pickle the data set and import torch for each client in each epoch.
+            options.setdefault("multiprocessing_context", "fork")
         dataset = _user_dataset(data, chosen)
         guard_reads(dataset)
         guard_reads(data.items)
@@ -78,6 +82,11 @@ def make_loader(
     if last > batch_size or is_rotated or any(size != batch_size for size in full):
         vars(loader)["batch_sampler"] = _UnevenBatches(sampler, batch_size, False)  # torch refuses the assignment
     return loader
+
+
+def _find_start_method() -> str:
+    """Return how `multiprocessing` starts processes, without keeping the program from setting that later."""
+    return multiprocessing.get_start_method(allow_none=True) or multiprocessing.get_all_start_methods()[0]
 
 
 def _collate_for_function(data: ItemDataset, rows: list[Any]) -> Any:
