@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import ctypes
 import errno
 import gc
@@ -89,6 +90,7 @@ def _what_stays_is_not_looked_at() -> None:
     """Have full collections, which hundreds of tests make, pass over what was there before them, such as modules."""
     gc.collect()
     gc.freeze()
+    atexit.register(gc.unfreeze)  # or triton, which torch imports, reports its objects as leaked
 
 
 @pytest.fixture(autouse=True)

@@ -92,6 +92,22 @@ def test_an_option_and_an_element_are_checked_against_an_alias():
         run(Caller, label=3)
 
 
+def test_a_topic_and_an_inbox_check_messages_against_an_alias():
+    class Sender(rc.Role):
+        losses, reports = rc.Topic(Loss), rc.Inbox(Reports)
+
+        async def main(self):
+            await self.losses.emit(0.5)
+            with pytest.raises(errors.WrongType, match="float"):
+                await self.losses.emit("high")
+            with pytest.raises(errors.WrongType, match=r"list\[Report\]"):
+                await self.reports.put(0.5)
+            self.log(done=1)
+
+    app = rc.App(name="types", nodes={"a": rc.NodeSpec()}, roles={"a": {"sender": rc.RoleSpec(Sender)}})
+    assert rc.run_sync(app, engine="sim").last("done") == 1
+
+
 def test_a_message_of_a_recursive_alias_is_refused():
     class Counter(rc.Role):
         @rc.service

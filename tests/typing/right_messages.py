@@ -39,6 +39,7 @@ class Trainer(Learner):
     vectors = rc.Topic(npt.NDArray[np.float64])
     lists = rc.Inbox(list[Report])
     either: rc.Inbox[Report | Chunk] = rc.Inbox(Report | Chunk)
+    inferred = rc.Inbox(Report | Chunk)
     maybe: rc.Topic[Report | None] = rc.Topic(Report | None)
 
     async def main(self) -> None:

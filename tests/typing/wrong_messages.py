@@ -28,7 +28,6 @@ class Trainer(Learner):
     trained = rc.Topic(Report)
     stages = rc.Inbox(str)
     # A union needs an annotation; to mypy, this is an inbox of reports.
-    either = rc.Inbox(Report | Chunk)  # pyright: ignore[reportUnknownVariableType]
     number: rc.Inbox[int] = rc.Inbox(str)  # type: ignore[arg-type]  # pyright: ignore[reportAssignmentType]
     maybe: rc.Topic[Report | None] = rc.Topic(Report | None)
 

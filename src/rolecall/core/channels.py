@@ -10,8 +10,8 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
 from numbers import Real
-from types import UnionType
 from typing import (
+    TYPE_CHECKING,
     Any,
     ClassVar,
     Concatenate,
@@ -28,12 +28,15 @@ from typing import (
 
 import msgspec
 
-from rolecall.core.annotations import type_name
+from rolecall.core.annotations import expand_aliases, type_name
 from rolecall.core.caching import cache_in_class
 from rolecall.core.endpoints import Endpoint, InboxEnd, StreamEndpoint, TaskEndpoint, TaskHandle
 from rolecall.core.errors import DeclarationError, nearest
 from rolecall.core.notices import warn_once
 from rolecall.core.signatures import Signature
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm  # in `typing` from Python 3.15 on
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -386,7 +389,7 @@ class Inbox(Generic[M]):
     """Declare an inbox for one-way messages of one type: `chunks = rc.Inbox(Chunk, key=lambda c: c.step)`.
 
     Args:
-        type_: the type of the messages. Annotate a union for type checkers: `orders: rc.Inbox[Buy | Sell]`.
+        type_: the type of the messages.
         key: a function that returns the key by which `take(key)` selects a message.
         capacity: how many messages the inbox holds before senders have to wait.
         capacity_bytes: the same limit in bytes.
@@ -400,7 +403,7 @@ class Inbox(Generic[M]):
 
     def __init__(
         self,
-        type_: type[M] | UnionType,
+        type_: TypeForm[M],
         *,
         key: Callable[[M], Hashable] | None = None,
         capacity: int = MAILBOX_MESSAGES,
@@ -409,7 +412,7 @@ class Inbox(Generic[M]):
     ) -> None:
         if capacity < 1 or capacity_bytes < 1:
             raise DeclarationError(f"rc.Inbox({type_name(type_)})", "capacity and capacity_bytes must be at least 1")
-        self.type: Any = type_
+        self.type: Any = expand_aliases(type_)
         self.key = key
         self.capacity, self.capacity_bytes, self.compress = capacity, capacity_bytes, compress
         self.name = ""

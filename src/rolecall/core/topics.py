@@ -7,8 +7,7 @@ import operator
 import types
 import typing
 from collections.abc import Callable, Coroutine, Mapping
-from types import UnionType
-from typing import Any, Generic, TypeVar, get_args, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, overload
 
 import msgspec
 
@@ -17,6 +16,9 @@ from rolecall.core.endpoints import EventOverflow, TopicEnd
 from rolecall.core.errors import DeclarationError, nearest
 from rolecall.core.ids import RoleId
 from rolecall.core.scalars import python_number
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm  # in `typing` from Python 3.15 on
 
 M = TypeVar("M")
 O = TypeVar("O")  # noqa: E741 - the owner of a topic
@@ -42,14 +44,13 @@ class UnboundTopic(Generic[O_contra, M]):
 class Topic(Generic[M]):
     """Declare a topic of events of one type: `trained = rc.Topic(TrainingReport)`.
 
-    Annotate a union for type checkers: `seen: rc.Topic[int | str] = rc.Topic(int | str)`. With `compress`, events are
-    compressed with Zstandard between nodes, if that makes them smaller.
+    With `compress`, events are compressed with Zstandard between nodes, if that makes them smaller.
     """
 
     kind = "topic"
 
-    def __init__(self, type_: type[M] | UnionType, *, compress: bool = False) -> None:
-        self.type: Any = type_
+    def __init__(self, type_: TypeForm[M], *, compress: bool = False) -> None:
+        self.type: Any = expand_aliases(type_)
         self.compress = compress
         self.name = ""
 
