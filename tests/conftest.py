@@ -90,7 +90,9 @@ def _what_stays_is_not_looked_at() -> None:
     """Have full collections, which hundreds of tests make, pass over what was there before them, such as modules."""
     gc.collect()
     gc.freeze()
-    atexit.register(gc.unfreeze)  # or triton, which torch imports, reports its objects as leaked
+
+
+atexit.register(gc.unfreeze)  # or triton, which torch imports, reports its objects as leaked
 
 
 @pytest.fixture(autouse=True)
