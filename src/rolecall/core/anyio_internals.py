@@ -93,19 +93,20 @@ def run_in_scope(scope: object, function: Callable[..., T], args: tuple[Any, ...
     return function(*args)
 
 
-async def run_in_thread(function: Callable[..., T], *args: Any, limiter: anyio.CapacityLimiter | None = None) -> T:
-    """Do what `anyio.to_thread.run_sync` does, but return at once if asyncio itself cancels the task.
+async def run_in_thread(function: Callable[..., T], *args: Any) -> T:
+    """Call a function in a worker thread, however many others are in use.
 
-    anyio would wait for the thread, which cannot see that cancellation; now the caller can tell it to stop.
-    A cancel scope, which the thread does see, waits for it.
+    A cancel scope waits for the thread, which sees it. asyncio's own cancellation, which the thread cannot see, returns
+    at once, unlike in `anyio.to_thread.run_sync`. So the caller can tell the function to stop, or leave it.
     """
+    own = anyio.CapacityLimiter(1)  # a wait for a shared one could not be cancelled behind the shield
     if not _CAN_LEND_SCOPES:
-        return await anyio.to_thread.run_sync(function, *args, limiter=limiter)
+        return await anyio.to_thread.run_sync(function, *args, limiter=own)
     await anyio.lowlevel.checkpoint_if_cancelled()
     scope = find_cancel_scope()
     with anyio.CancelScope(shield=True):
         try:
-            return await anyio.to_thread.run_sync(_lend, scope, function, args, abandon_on_cancel=True, limiter=limiter)
+            return await anyio.to_thread.run_sync(_lend, scope, function, args, abandon_on_cancel=True, limiter=own)
         except asyncio.CancelledError as error:
             error.__traceback__ = None  # `asyncio.wait` refers to the task, and that cycle would keep the arguments
             raise

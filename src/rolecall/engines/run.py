@@ -29,6 +29,7 @@ from rolecall.app.resolution import Deployment, deployment
 from rolecall.app.seeding import seed_models
 from rolecall.app.spec import App, OnFailure, with_fields
 from rolecall.app.validation import validate
+from rolecall.core.anyio_internals import run_in_thread
 from rolecall.core.errors import Aborted, ApplicationFailed, ConfigError, RolecallError, nearest
 from rolecall.core.ids import RoleId
 from rolecall.core.notices import forget_warnings
@@ -184,24 +185,24 @@ async def run(
         is_requeued = count_restarts() > 0  # rounds before the first checkpoint have spent privacy too
         resume = await anyio.to_thread.run_sync(choose_checkpoint, resume, checkpoints)
     if is_resuming := resume is not None:
-        resume = await anyio.to_thread.run_sync(to_resume, resume, checkpoints)
+        resume = await run_in_thread(to_resume, resume, checkpoints)
     if resume is not None and seed is None and not isinstance(app, Deployment):
-        seed = await anyio.to_thread.run_sync(seed_of, resume, checkpoints)
+        seed = await run_in_thread(seed_of, resume, checkpoints)
         if isinstance(app, App):
             warn_of_replaced_seed(app, seed)
     if isinstance(app, Deployment) and seed is None and heartbeat_timeout_s is None and not (overrides or on_failure):
         deployed = app
     else:
         app = app.app if isinstance(app, Deployment) else app
-        deployed = await anyio.to_thread.run_sync(prepare, app, overrides, seed, heartbeat_timeout_s, on_failure)
+        deployed = await run_in_thread(prepare, app, overrides, seed, heartbeat_timeout_s, on_failure)
     is_script = deployed is not app  # commands prepare their applications
     check_membership(deployed.app, engine, min_nodes, wait_for_nodes_s)
     if resume is not None and list_templates(deployed.app):
-        deployed = await anyio.to_thread.run_sync(_admit_resumed, deployed, resume, checkpoints)
+        deployed = await run_in_thread(_admit_resumed, deployed, resume, checkpoints)
     given_engine = engine
     engine, options = engine_for(deployed.app, engine, workers)
     if engine not in ("local", "sim") and (line := script_line()) is not None:
-        await anyio.to_thread.run_sync(_require_importable, deployed.app, engine, line)
+        await run_in_thread(_require_importable, deployed.app, engine, line)
 
     exits: list[BaseException] = []
 

@@ -486,6 +486,7 @@ class _Aside:
         self._inner: VirtualLoop | None = None
         self._inner_stop: anyio.Event | None = None
         self._main: asyncio.Task[Any] | None = None
+        self._is_cancelled = False
 
     async def run(self) -> RunResult:
         """Simulate, and pass on what both sides have to say."""
@@ -507,6 +508,7 @@ class _Aside:
         try:
             await self._run.stop.wait()
         except BaseException:
+            self._is_cancelled = True  # for a thread that has not begun yet
             self._there(lambda: self._main.cancel() if self._main is not None else None)
             raise
         self._there(lambda: self._inner_stop.set() if self._inner_stop is not None else None)
@@ -530,6 +532,8 @@ class _Aside:
         self._inner_stop = anyio.Event()
         self._main = asyncio.current_task()
         self._inner = virtual_loop()
+        if self._is_cancelled:
+            raise asyncio.CancelledError
         if self._run.stop.is_set():
             self._inner_stop.set()
         outer, observers = self._run, [self._observer(observer) for observer in self._run.observers]

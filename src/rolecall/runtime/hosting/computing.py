@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
-from math import frexp, inf
+from math import frexp
 from time import monotonic, process_time, thread_time
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -82,7 +82,6 @@ class Threads:
         self._least = threads or usable_cores()
         self._may_grow = threads is None
         self._queue = ThreadQueue(self._least)
-        self._unlimited = anyio.CapacityLimiter(inf)  # the queue limits, in the place of anyio's default
         self._first = anyio.CapacityLimiter(self._least)  # for those with priority, which must not queue behind others
         self._exclusive = 0
         self._released = threading.Event()
@@ -210,7 +209,7 @@ class Threads:
             try:
                 if unless():
                     return NOT_RUN
-                return await _to_thread(self._when_released, function, args, self._unlimited)
+                return await _to_thread(self._when_released, function, args)
             finally:  # a moment later, so that the next slice of short calls has queued
                 asyncio.get_running_loop().call_soon(self._queue.release)
         finally:
@@ -227,7 +226,7 @@ class Threads:
             self._released.clear()
         try:
             async with self._first:
-                return await _to_thread(_run_timed, function, args, self._unlimited)
+                return await _to_thread(_run_timed, function, args)
         finally:
             if priority is Priority.EXCLUSIVE:
                 asyncio.get_running_loop().call_later(HANDOVER_S, self._release)
@@ -255,15 +254,13 @@ class Threads:
         return self._exclusive > 0 or _has_runnable_thread()
 
 
-async def _to_thread(
-    run: Callable[..., Any], function: Callable[..., Any], args: tuple[Any, ...], limiter: anyio.CapacityLimiter
-) -> Any:
+async def _to_thread(run: Callable[..., Any], function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     """Return `run(function, args)` from a worker thread.
 
     Its error comes back as a value: with anyio's frames it would form a cycle, which keeps the job's models.
     """
     errors = deque[BaseException]()
-    result = await run_in_thread(_catch, run, function, args, weakref.ref(errors), limiter=limiter)
+    result = await run_in_thread(_catch, run, function, args, weakref.ref(errors))
     if errors:
         raise errors.pop()
     return result
