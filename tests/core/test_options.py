@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import math
+from functools import partial
 
 import pytest
 
@@ -138,3 +139,13 @@ def test_a_role_without_options_finishes_its_construction_too(annotations):
         name="test", nodes={"a": rc.NodeSpec()}, roles={"a": {"r": rc.RoleSpec(type("Sized", (rc.Role,), body))}}
     )
     assert rc.run_sync(app).last("size") == 10
+
+
+def test_a_subclass_may_give_a_partial_as_the_default():
+    class Base(rc.Role):
+        schedule: object = rc.option(None, "of the rate")
+
+    class Halving(Base):
+        schedule = partial(pow, 0.5)
+
+    assert Halving().schedule(2) == 0.25 and Halving(schedule=abs).schedule(-2) == 2

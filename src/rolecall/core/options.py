@@ -6,6 +6,7 @@ import copy
 import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -204,7 +205,7 @@ def declared_options(cls: type) -> dict[str, Option]:
     for base in reversed(cls.__mro__):
         own = _list_options(base, found)
         # A method or a relationship of a subclass may have the name of an option that was added to its base later.
-        hidden = {name for name in found if name not in own and hasattr(vars(base).get(name), "__get__")}
+        hidden = {name for name in found if name not in own and _is_member(vars(base).get(name))}
         found = {name: each for name, each in found.items() if name not in hidden} | own
     ordering = next((base for base in cls.__mro__ if _TAKES in vars(base)), None)
     if ordering is None:
@@ -257,9 +258,14 @@ def _list_options(base: type, below: Mapping[str, Option]) -> dict[str, Option]:
     return assigned | dict(vars(base).get(_OWN, {}))
 
 
+def _is_member(value: object) -> bool:
+    """Return whether a class attribute is a method or a declaration; a `partial` binds too, but is a value."""
+    return hasattr(value, "__get__") and not isinstance(value, partial)
+
+
 def _assigns(base: type, name: str, declared: Option) -> bool:
     """Return whether a user's class gives an option a plain value."""
-    is_plain = name in vars(base) and not hasattr(vars(base)[name], "__get__")
+    is_plain = name in vars(base) and not _is_member(vars(base)[name])
     return is_plain and not declared.is_late and not is_packaged(base)
 
 
@@ -284,7 +290,7 @@ def _collect_options(cls: type) -> None:
                 delattr(cls, name)
             else:
                 setattr(cls, name, value.default)
-        elif name in inherited and not inherited[name].is_late and not hasattr(value, "__get__"):
+        elif name in inherited and not inherited[name].is_late and not _is_member(value):
             own[name] = with_default(inherited[name], value)
     if unknown := [name for name in own if name.startswith("_")]:
         raise DeclarationError(f"{type_name(cls)}.{unknown[0]}", "the name of an option must be public")
@@ -352,7 +358,7 @@ def _warn_of_written_defaults(cls: type, inner: type) -> None:
 def _may_be_dataclass(cls: type) -> bool:
     """Return whether a class of the user's declares no new option, and has a plain field that is not an option."""
     own: Mapping[str, Option] = vars(cls)[_OWN]
-    fields = [name for name in read_annotations(cls) if name not in own and not hasattr(vars(cls).get(name), "__get__")]
+    fields = [name for name in read_annotations(cls) if name not in own and not _is_member(vars(cls).get(name))]
     return bool(fields) and not is_packaged(cls) and all(each.owner is not cls for each in own.values())
 
 
