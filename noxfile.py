@@ -39,6 +39,7 @@ BENCHMARKS = {
 }
 SMOKE_TESTS = (
     "tests/test_platforms.py",
+    "tests/app/test_definitions_syntax.py",
     "tests/app/test_portable_objects.py",
     "tests/cli/test_doctor.py",
     "tests/core",

@@ -12,7 +12,6 @@ from __future__ import annotations
 import io
 import json
 import re
-import types
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -353,7 +352,7 @@ def _convert(value: Any, type_: Any, path: KeyPath, source: SourceMap, expected:
     if origin in (Sequence, list):  # a single item may stand for a list of one
         items = value if isinstance(value, (list, tuple)) else [value]
         return [_convert(item, arguments[0], (*path, index), source) for index, item in enumerate(items)]
-    if origin in (Union, types.UnionType):
+    if origin is Union:
         return _one_of(value, arguments, path, source, expected)
     if origin is Literal:
         if isinstance(value, str) and value in arguments:
@@ -385,12 +384,12 @@ def _one_of(value: Any, types_: Sequence[Any], path: KeyPath, source: SourceMap,
 def _mapping(value: Any, path: KeyPath, source: SourceMap, expected: str) -> dict[str, Any]:
     if value is None:
         return {}
-    if not isinstance(value, dict):
+    if not isinstance(value, Mapping):
         raise source.error(path, f"found {shown(value)}, expected {expected}")
     for key in value:
         if not isinstance(key, str) or not key:
             raise source.error(path, f"the key {key!r} is not text", f'Write "{key}"' if key else "Give it a name")
-    return value
+    return value if isinstance(value, dict) else dict(value)
 
 
 def _struct(value: Any, type_: type[Struct], path: KeyPath, source: SourceMap) -> Any:

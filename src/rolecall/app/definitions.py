@@ -7,6 +7,7 @@ each value, and the worker looks the same paths up.
 
 from __future__ import annotations
 
+import builtins
 import dis
 import hashlib
 import inspect
@@ -27,6 +28,7 @@ from rolecall.app.importing import own_file, references
 from rolecall.core.channels import Channel
 from rolecall.core.files import find_module, name_module
 from rolecall.core.notices import warn_once
+from rolecall.core.python_internals import resolve_lazy
 
 logger = logging.getLogger(__name__)
 _SETTINGS: Final = {
@@ -48,6 +50,7 @@ _WRAPPERS: Final = (
     (property, ("fget",)),
 )
 _MUTATORS: Final = ("add", "append", "clear", "extend", "load_state_dict", "pop", "setdefault", "sort", "update")
+_DICTS: Final = dict | getattr(builtins, "frozendict", dict)
 _SAMPLE: Final = 100
 """How many items of a container, or values of an array, count."""
 _DEPTH: Final = 4
@@ -113,7 +116,7 @@ def _look_up(path: str) -> Any:
             return str(found() if callable(found := attrgetter(reader)(value)) else found)
         return default
     for name in attributes.split("."):
-        value = _MISSING if value is _MISSING else inspect.getattr_static(value, name, _MISSING)
+        value = _MISSING if value is _MISSING else resolve_lazy(inspect.getattr_static(value, name, _MISSING))
     return value
 
 
@@ -137,8 +140,9 @@ class _Walk:
         """Record the value at a path, and note the code in it."""
         if path in self._hashes or len(self._hashes) + len(self._holders) >= _PATHS_LIMIT:
             return
-        if _is(value, ModuleType):
+        if _is(value := resolve_lazy(value), ModuleType):
             if own_file(value.__name__) is not None:
+                self._hashes[path] = _hash(value)  # looking it up makes a worker import it, if that is lazy
                 self._holders[f"{name_module(value.__name__)}:"] = value
             return
         if _is_cache(value):
@@ -175,6 +179,8 @@ class _Walk:
         if is_named:
             self._holders[f"{path}."] = class_
         for name, value in list(vars(class_).items()):
+            if name == "__annotate_func__":  # Python makes it from the annotations
+                continue
             if is_named and (not name.startswith("_") or type(value) is FunctionType):  # libraries cache in others
                 self.read(f"{path}.{name}", value)
             else:
@@ -264,7 +270,7 @@ def _describe(value: Any, inner: Callable[[Any], Any]) -> Any:
         cells = [cell.cell_contents for cell in value.__closure__ or ()]
         held = [inner(each) for each in (value.__defaults__, value.__kwdefaults__, *cells)]
         return (value.__code__.co_firstlineno, held) if own_file(str(value.__module__)) else value.__qualname__
-    if _is(value, dict | set | frozenset):
+    if _is(value, _DICTS | set | frozenset):
         return len(value), [inner(item) for item in _sample_items(value)]
     if (parts := _list_parts(value)) is not None:
         return len(parts), [inner(part) for part in parts[:_SAMPLE]]
@@ -274,9 +280,9 @@ def _describe(value: Any, inner: Callable[[Any], Any]) -> Any:
 def _sample_items(value: Any) -> list[Any]:
     """Return some items of a dict or a set, whatever their order: that of a set differs between processes."""
     if len(value) > 100 * _SAMPLE or not all(type(key) in (str, int) for key in value):
-        return list(islice(value.items(), _SAMPLE)) if _is(value, dict) else []
+        return list(islice(value.items(), _SAMPLE)) if _is(value, _DICTS) else []
     keys = sorted(value, key=repr)[:_SAMPLE]
-    return [(key, value[key]) for key in keys] if _is(value, dict) else keys
+    return [(key, value[key]) for key in keys] if _is(value, _DICTS) else keys
 
 
 def _list_parts(value: Any) -> Sequence[Any] | None:

@@ -10,8 +10,10 @@ import random
 import subprocess
 import sys
 import threading
+import types
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 # -------------------------------------------------------------------------------------------------------------- typing
@@ -29,6 +31,14 @@ def is_imported(name: str) -> bool:
     """Return whether the import of a module has finished, without waiting for a thread that is importing it."""
     spec = getattr(sys.modules.get(name), "__spec__", None)
     return spec is not None and not getattr(spec, "_initializing", False)
+
+
+def resolve_lazy(value: Any) -> Any:
+    """Return what a `lazy import` of Python 3.15 stands for, as read from a namespace; any other value as it is."""
+    if type(value) is getattr(types, "LazyImportType", None):
+        with suppress(Exception):  # the code that uses it reports that
+            return value.resolve()
+    return value
 
 
 # -------------------------------------------------------------------------------------------------------------- random

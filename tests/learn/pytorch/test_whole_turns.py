@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -123,8 +124,16 @@ def write_through_view(net, loader, context):
     WEIGHTS.t().add_(1)
 
 
+helpers = SimpleNamespace(stop=partial(stopper, 1.0))
+
+
+def call_partial(net, loader, context):
+    helpers.stop()
+
+
 @pytest.mark.parametrize(
-    "function", [call_stopper, assign_class_attribute, update_scaler, fill_keyword_default, write_through_view]
+    "function",
+    [call_partial, call_stopper, assign_class_attribute, update_scaler, fill_keyword_default, write_through_view],
 )
 def test_indirect_writes_are_found(function):
     assert find_shared_state(function) is not None
@@ -146,6 +155,14 @@ def call_in_argument(value, shared={}):  # noqa: B006
     return max(value, shared.pop(value))
 
 
+def assign_chosen_item(key, value, shared={}):  # noqa: B006
+    shared[key if value else 0] = value
+
+
+def change_chosen_item(key, value, shared={}):  # noqa: B006
+    return max(value, shared[key if value else key or 0].add_(1))
+
+
 def assign_at_shared_key(own, shared=3):
     own[shared] = 1
 
@@ -155,7 +172,8 @@ def pass_to_own_write(own, value, shared=3):
 
 
 def test_a_write_is_found_for_the_right_one_of_two_adjacent_variables():
-    for function in assign_item, assign_computed_item, assign_constant, call_in_argument:
+    writing = assign_item, assign_computed_item, assign_constant, call_in_argument
+    for function in *writing, assign_chosen_item, change_chosen_item:
         assert "writes to `shared" in find_shared_state(function)
     assert find_shared_state(assign_at_shared_key, pass_to_own_write) is None
 

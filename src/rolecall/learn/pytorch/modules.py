@@ -19,6 +19,7 @@ from torch.nn.parameter import is_lazy
 
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
+from rolecall.core.python_internals import resolve_lazy
 from rolecall.core.randomness import PrivateRandom, states
 from rolecall.learn.pytorch.internals import (
     find_uncompiled,
@@ -155,7 +156,7 @@ def _find_enclosed(function: FunctionType, owner: nn.Module) -> Iterator[nn.Para
     """Yield the trainable parameters that a function uses; of a module around `owner`, only those that it names."""
     used: list[object] = [inspect.unwrap(function, stop=inspect.ismethod), *(function.__defaults__ or ())]
     steps = dis.get_instructions(function)  # `co_names` has the names of attributes too
-    used += [function.__globals__.get(step.argval) for step in steps if step.opname == "LOAD_GLOBAL"]
+    used += [resolve_lazy(function.__globals__.get(step.argval)) for step in steps if step.opname == "LOAD_GLOBAL"]
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # an empty cell
             used.append(cell.cell_contents)
@@ -230,7 +231,11 @@ def _copy_state(state: Any, memo: dict[int, Any]) -> Any:
         if name in _TABLES and kind in (OrderedDict, dict, set) and not value:
             made[name] = memo.setdefault(id(value), kind())  # the handle of a hook refers to empty tables too
         elif kind not in _ATOMS:
-            made[name] = _deepcopy(value, memo)
+            try:
+                made[name] = _deepcopy(value, memo)
+            except TypeError as error:
+                error.add_note(f"The attribute {name!r} of a module cannot be copied, but each client needs a copy.")
+                raise
     return made
 
 

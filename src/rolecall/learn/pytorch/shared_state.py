@@ -15,7 +15,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import accumulate, islice, takewhile
+from itertools import islice, takewhile
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, Literal, TypeAlias, TypeGuard
 
@@ -24,6 +24,7 @@ import torch
 from torch import nn
 
 from rolecall.core.annotations import list_codes
+from rolecall.core.python_internals import resolve_lazy
 from rolecall.core.randomness import is_packaged
 
 _Write: TypeAlias = Literal["write", "possible"] | None
@@ -130,12 +131,13 @@ def _list_uses(function: FunctionType, owner: object) -> Iterator[tuple[str, obj
             known = function.__globals__ if step.opname == "LOAD_GLOBAL" else local if is_local else None
             if known is None or name not in known:
                 continue
-            value = known[name]
+            value = resolve_lazy(known[name])
             yield name, value, None
             for attribute in takewhile(lambda each: each.opname == "LOAD_ATTR", islice(steps, index + 1, None)):
-                if (inner := inspect.getattr_static(value, attribute.argval, _MISSING)) is _MISSING:
+                if (inner := resolve_lazy(inspect.getattr_static(value, attribute.argval, _MISSING))) is _MISSING:
                     break
-                if inspect.ismethoddescriptor(inner) and not isinstance(value, ModuleType | type):
+                is_method = inspect.ismethoddescriptor(inner) and not isinstance(inner, partial)
+                if is_method and not isinstance(value, ModuleType | type):
                     break
                 name, value = f"{name}.{attribute.argval}", inner
                 yield name, value, None
@@ -155,14 +157,26 @@ def _list_steps(code: CodeType) -> Iterator[dis.Instruction]:
         if "_LOAD_FAST" not in step.opname:
             yield step
             continue
-        later = steps[index + 1 :]
-        depths = accumulate(dis.stack_effect(each.opcode, each.arg, jump=False) for each in later)
-        user = next((each for each, depth in zip(later, depths, strict=True) if depth <= 0), step)
+        user = _find_user(steps[index + 1 :]) or step
         first, second = step.argval
         yield step._replace(argval=first)
         yield step._replace(
             opname="LOAD_FAST", argval=second, positions=None if _start(user) in starts else user.positions
         )
+
+
+def _find_user(steps: list[dis.Instruction]) -> dis.Instruction | None:
+    """Return the step that takes the value on top of the stack; of an `if`, the first branch counts."""
+    depth = resumed_at = 0
+    for step in steps:
+        if step.offset < resumed_at:
+            continue
+        depth += dis.stack_effect(step.opcode, step.arg, jump=False)
+        if step.opname == "JUMP_FORWARD":
+            resumed_at = step.argval
+        elif depth < 0 or (depth == 0 and not step.opname.startswith(("POP_", "NOT_TAKEN"))):
+            return step
+    return None
 
 
 def _start(step: dis.Instruction) -> tuple[int | None, int | None]:

@@ -12,6 +12,7 @@ import numpy as np
 
 from rolecall.core.annotations import list_codes
 from rolecall.core.caching import cache_in_class
+from rolecall.core.python_internals import resolve_lazy
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role, State
 from rolecall.runtime.hosting.contents import SCALARS
@@ -51,7 +52,7 @@ def _are_inert(role_class: type[Role]) -> bool:
             if step.opname == "IMPORT_NAME":
                 return False
             if step.opname == "LOAD_GLOBAL":
-                named.append(function.__globals__.get(step.argval))
+                named.append(resolve_lazy(function.__globals__.get(step.argval)))
             elif step.opcode in dis.hasname and step.argval not in CONSTRUCTORS:
                 named.append(member := getattr(role_class, step.argval, None))
                 if isinstance(member, State | FunctionType | property):
