@@ -238,5 +238,5 @@ def test_deferred_annotations_may_name_what_is_defined_later():
 
 
 def test_ci_runs_the_test_command_of_the_readme():
-    [command] = re.findall(r"^python3 .*nox -s tests$", (ROOT / "README.md").read_text(), re.MULTILINE)
+    [command] = re.findall(r"^python3\S* .*nox -s tests$", (ROOT / "README.md").read_text(), re.MULTILINE)
     assert f"\n{command} || exit\n" in (ROOT / ".ci" / "run").read_text()

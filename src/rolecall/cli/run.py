@@ -547,6 +547,7 @@ def replay(
         if differences:
             if before.summary.get("epsilon") is not None:
                 shared.notify("replay: a private run repeats its noise only if it has a noise_seed")
+            shared.notify("replay: another machine or release of PyTorch, NumPy or Python can change the last bits")
             raise typer.Exit(1) from None
         shared.notify(f"replay: as in {run}: {before.summary_line()}")
         if before.summary["status"] == "ok":
