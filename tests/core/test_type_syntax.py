@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Final, Literal
 
 import msgspec
 import numpy as np
@@ -32,6 +32,8 @@ type Reports = list[Report]
 type Pair[T] = tuple[T, T]
 type Swapped[K, V] = dict[V, K]
 type Stream[T] = AsyncIterator[T]
+type Many[T = Report] = list[T]
+type Row[*Ts] = tuple[*Ts]
 type Vector = np.ndarray
 type Tree = int | list[Tree]
 type Mode = Literal["fast", "exact"]
@@ -42,6 +44,7 @@ type LateName = rc.Lazy[Name]
 
 class Worker(rc.Role):
     mode: Mode = rc.option("fast", "how it works")
+    rate: Final[Loss] = rc.option(0.1, "how fast")
     label: Name = rc.element()
     later: LateName = rc.element(default=lambda: "late")
 
@@ -52,6 +55,10 @@ class Worker(rc.Role):
     @rc.service
     async def double(self, vector: Vector) -> Vector:
         return 2 * vector
+
+    @rc.service
+    async def tabulate(self) -> Row[Many, Pair[int], Report]:
+        return [Report(1.0)], (1, 2), Report(2.0)
 
     @rc.stream
     async def watch(self) -> Stream[Report]:
@@ -74,6 +81,7 @@ class Caller(rc.Role):
         worker = self.worker.at(0)
         assert await worker.report(0.25, {"x": Report(1.0)}) == ([DetailedReport(0.25, 4)], [Report(1.0)])
         assert (await worker.double(np.arange(3))).tolist() == [0, 2, 4]
+        assert await worker.tabulate() == ([Report(1.0)], (1, 2), Report(2.0))
         async with worker.watch() as reports:
             assert [each async for each in reports] == [DetailedReport(0.5, 2)]
         with pytest.raises(errors.WrongArgument, match=r"'loss' is str, not float \| None"):
@@ -93,8 +101,10 @@ def test_an_option_and_an_element_are_checked_against_an_alias():
 
 
 def test_a_topic_and_an_inbox_check_messages_against_an_alias():
+    type Later = Number
+
     class Sender(rc.Role):
-        losses, reports = rc.Topic(Loss), rc.Inbox(Reports)
+        losses, reports = rc.Topic(Later), rc.Inbox(Reports)
 
         async def main(self):
             await self.losses.emit(0.5)
@@ -104,6 +114,7 @@ def test_a_topic_and_an_inbox_check_messages_against_an_alias():
                 await self.reports.put(0.5)
             self.log(done=1)
 
+    Number = float
     app = rc.App(name="types", nodes={"a": rc.NodeSpec()}, roles={"a": {"sender": rc.RoleSpec(Sender)}})
     assert rc.run_sync(app, engine="sim").last("done") == 1
 
@@ -122,6 +133,35 @@ def test_a_message_of_a_recursive_alias_is_refused():
 
     with pytest.raises(errors.RolecallError, match=r"Counter.count.*alias that contains itself.*msgspec.Struct"):
         run(Asking, Counter)
+
+
+def test_an_attribute_does_not_hide_the_module_of_an_annotation():
+    class Holder(rc.Role):
+        values: np.ndarray = rc.element()
+        np: int = rc.option(1, "has the name of a module")
+
+    roles = {"a": {"holder": rc.RoleSpec(Holder, {}, {"values": 3})}}
+    with pytest.raises(errors.ConfigError, match="is not a ndarray"):
+        rc.run_sync(rc.App(name="types", nodes={"a": rc.NodeSpec()}, roles=roles))
+
+
+def test_a_field_of_a_message_needs_its_type_imported():
+    class Priced(msgspec.Struct):
+        price: Unimported | None = None
+
+    class Shop(rc.Role):
+        @rc.service
+        async def ask(self) -> Priced:
+            return Priced()
+
+    class Asking(rc.Role):
+        worker: Shop = rc.one()
+
+        async def main(self):
+            await self.worker.ask()
+
+    with pytest.raises(errors.RolecallError, match=r"'Unimported' is not defined.*not under `if TYPE_CHECKING:`"):
+        run(Asking, Shop)
 
 
 GENERIC = """

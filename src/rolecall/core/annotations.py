@@ -15,6 +15,8 @@ from typing import Any, TypeVar
 
 _SCOPE, _GLOBALS = "__rolecall_scope__", "__rolecall_globals__"
 _CLASS_MAKERS = ("__init_subclass__", "__new__", "<generic parameters of ")
+_NOT_EVALUATED = (NameError, AttributeError, TypeError)
+"""An annotation names what is not defined yet, or what an attribute of its class hides."""
 _NAME = re.compile(r"[^\W\d]\w*")
 
 
@@ -51,7 +53,7 @@ def read_annotations(owner: Any) -> dict[str, Any]:
     """
     try:
         return annotationlib.get_annotations(owner)
-    except NameError:
+    except _NOT_EVALUATED:
         return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
 
 
@@ -111,7 +113,7 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
     """Return `inspect.signature(function)`, also where an annotation names something that is not defined yet."""
     try:
         return inspect.signature(function, follow_wrapped=follow_wrapped)
-    except NameError:
+    except _NOT_EVALUATED:
         return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=annotationlib.Format.STRING)
 
 
@@ -120,7 +122,7 @@ def type_name(hint: Any) -> str:
     if hint is None or hint is type(None):
         return "None"
     origin, args = typing.get_origin(hint), typing.get_args(hint)
-    if origin in (typing.Union, types.UnionType):
+    if origin is typing.Union:
         return " | ".join(map(type_name, args))
     if origin is typing.Annotated:
         return type_name(args[0])
@@ -148,8 +150,14 @@ def expand_aliases(hint: Any, outer: tuple[Any, ...] = ()) -> Any:
     arguments = tuple(expand_aliases(each, outer) for each in written)
     if isinstance(origin, typing.TypeAliasType) and origin not in outer:
         value = expand_aliases(origin.__value__, (*outer, origin))
-        return substitute(value, dict(zip(origin.__type_params__, arguments, strict=False)))
-    return hint if all(map(operator.is_, arguments, written)) else origin[arguments]
+        with contextlib.suppress(TypeError):  # it has no parameters, or they have neither arguments nor defaults
+            # Python itself binds them, in their declared order, with defaults and `*Ts`.
+            value = typing.get_args(types.GenericAlias(tuple, (*origin.__parameters__, value))[arguments])[-1]
+        return value
+    if all(map(operator.is_, arguments, written)):
+        return hint
+    made = origin[arguments[0] if len(arguments) == 1 else arguments]  # `Final` takes no tuple
+    return next(iter(made)) if getattr(hint, "__unpacked__", False) else made
 
 
 def _locals(cls: type, globalns: dict[str, Any]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Hashable
+from functools import cached_property
 from numbers import Real
 from typing import (
     TYPE_CHECKING,
@@ -412,7 +413,7 @@ class Inbox(Generic[M]):
     ) -> None:
         if capacity < 1 or capacity_bytes < 1:
             raise DeclarationError(f"rc.Inbox({type_name(type_)})", "capacity and capacity_bytes must be at least 1")
-        self.type: Any = expand_aliases(type_)
+        self._declared: Any = type_
         self.key = key
         self.capacity, self.capacity_bytes, self.compress = capacity, capacity_bytes, compress
         self.name = ""
@@ -426,3 +427,8 @@ class Inbox(Generic[M]):
     def __get__(self, obj: object, owner: type) -> InboxEnd[M]: ...
     def __get__(self, obj: Any, owner: type) -> Any:
         return UnboundInbox(self, owner) if obj is None else obj._host.inbox(self)
+
+    @cached_property
+    def type(self) -> Any:
+        """The declared type; an alias may name a class that is defined after the role."""
+        return expand_aliases(self._declared)

@@ -6,7 +6,6 @@ modules of an application's roles are.
 
 from __future__ import annotations
 
-import types
 import typing
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Mapping
@@ -142,7 +141,7 @@ def check_element(role: str, declared: ElementDeclaration, value: Any) -> None:
 
 
 def _check(role: str, name: str, wanted: Any, value: Any) -> None:
-    union = typing.get_origin(wanted) in (typing.Union, types.UnionType)
+    union = typing.get_origin(wanted) is typing.Union
     if any(_fits(value, member) for member in (typing.get_args(wanted) if union else (wanted,))):
         return
     found, missing = type_name(type(value)), ", ".join(_missing(value, wanted))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import types
 import typing
 from collections.abc import Callable
 from typing import Any
@@ -144,7 +143,7 @@ def accepted_classes(hint: Any) -> tuple[type, ...]:
     if hint is float:
         return (float, int)
     origin = typing.get_origin(hint)
-    if origin in (typing.Union, types.UnionType):
+    if origin is typing.Union:
         members = [accepted_classes(member) for member in typing.get_args(hint)]
         return _UNCHECKED if _UNCHECKED in members else tuple(c for group in members for c in group)
     if origin is typing.Annotated:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 import operator
-import types
 import typing
 from collections.abc import Callable, Coroutine, Mapping
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, overload
 
 import msgspec
@@ -50,7 +50,7 @@ class Topic(Generic[M]):
     kind = "topic"
 
     def __init__(self, type_: TypeForm[M], *, compress: bool = False) -> None:
-        self.type: Any = expand_aliases(type_)
+        self._declared: Any = type_
         self.compress = compress
         self.name = ""
 
@@ -63,6 +63,11 @@ class Topic(Generic[M]):
     def __get__(self, obj: object, owner: type) -> TopicEnd[M]: ...
     def __get__(self, obj: Any, owner: type) -> Any:
         return UnboundTopic(self, owner) if obj is None else obj._host.topic(self)
+
+    @cached_property
+    def type(self) -> Any:
+        """The declared type; an alias may name a class that is defined after the role."""
+        return expand_aliases(self._declared)
 
 
 class Handles(msgspec.Struct, frozen=True):
@@ -301,7 +306,7 @@ def _fields(kind: Any) -> Mapping[str, Any] | None:
 
 def _without_none(kind: Any) -> Any:
     """Return the one other type of `X | None`."""
-    if typing.get_origin(kind) not in (typing.Union, types.UnionType):
+    if typing.get_origin(kind) is not typing.Union:
         return kind
     others = [member for member in typing.get_args(kind) if member is not type(None)]
     return others[0] if len(others) == 1 else Any

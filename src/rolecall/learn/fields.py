@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from numbers import Real
-from types import NoneType, UnionType
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Union, dataclass_transform, get_args, get_origin
 
 from rolecall.core.annotations import class_hints, read_annotations
@@ -74,7 +74,7 @@ def _check_text(owner: object, name: str, value: object) -> None:
         return
     try:
         hint = class_hints(type(owner), name)[0]
-        kinds = set(get_args(hint) if get_origin(hint) in (Union, UnionType) else [hint])
+        kinds = set(get_args(hint) if get_origin(hint) is Union else [hint])
     except Exception:  # it has no annotation, or one that only type checkers can resolve
         return
     expected = ("a number" if kinds & {int, float} else "True or False") + (", or None" if NoneType in kinds else "")

@@ -140,7 +140,12 @@ def decoder_for(hint: Any, where: str) -> msgspec.msgpack.Decoder[Any]:
     except RecursionError:
         problem = f"{type_name(hint)} uses a type alias that contains itself, which cannot be decoded"
         raise DeclarationError(where, problem, hint="Declare a msgspec.Struct that contains itself") from None
-    except (TypeError, NameError) as error:
+    except NameError as error:
+        advice = "Import it where the class is, and not under `if TYPE_CHECKING:`"
+        raise DeclarationError(
+            where, f"a field of {type_name(hint)} cannot be resolved: {error}", hint=advice
+        ) from None
+    except TypeError as error:
         raise DeclarationError(
             where,
             f"values declared as {type_name(hint)} cannot be told apart when they arrive ({error})",
