@@ -1,7 +1,8 @@
 """Short runs of every demo with each feature, and the numbers that are kept of a run.
 
 `python -m tests.released.builder_results [PATTERN]` records the cases whose names match, such as `'fedbuff+*'` or
-`'demo *'`, with the code on `PYTHONPATH`. Record a case again only to correct a wrong result.
+`'demo *'`, with the code on `PYTHONPATH`. Record a case again only to correct a wrong result. New releases of Python,
+torch or NumPy change the fingerprint: explain each difference that the tests then find, and record all cases again.
 """
 
 from __future__ import annotations
