@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import dp_accounting as accounting
 import numpy as np
 import pytest
 
@@ -13,7 +14,6 @@ from rolecall.architectures.base import RandomSelector
 from rolecall.learn import EarlyStopping, LogisticRegression
 from tests.architectures.privacy.test_privacy import build, run, values
 
-accounting = pytest.importorskip("dp_accounting")
 KINDS = pytest.mark.parametrize(("kind", "sensitivity"), [("central", 1), ("local", 2)])
 
 

@@ -156,6 +156,7 @@ def test_liblinear_learns_the_classes_of_a_client_that_lacks_one(classes, presen
 
 @pytest.mark.parametrize("kind", [linear.Ridge, linear.LogisticRegression, linear.SGDRegressor])
 def test_noise_adds_no_intercept_to_a_model_without_one(kind):
+    pytest.importorskip("dp_accounting")
     model = wrap(kind(fit_intercept=False))
     data = CLASSES if is_classifier(kind()) else TARGETS
     found = model.export(run(fedavg, model, [data] * 3, clients=3, rounds=2, privacy="central(1)").final)
