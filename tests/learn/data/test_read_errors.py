@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, Dataset
 import rolecall as rc
 from rolecall.architectures import fedavg
 from rolecall.errors import ApplicationFailed
+from rolecall.learn import dataset_of
 
 
 class Samples(Dataset):
@@ -39,3 +40,11 @@ def test_stop_iteration_in_test_data_is_named(test):
 def test_stop_iteration_in_training_data_is_named(caplog):
     rc.run_sync(fedavg.app(nn.Linear(4, 2), [Samples(), Samples(77)], test=Samples(), rounds=1), seed=1)
     assert "reading the data raised StopIteration" in caplog.text
+
+
+@pytest.mark.parametrize(("column", "part"), [("x", "samples"), ("y", "labels")])
+def test_ragged_column_is_named(column, part):
+    items = [(torch.ones(2 + index % 3), torch.ones(2 + index % 3)) for index in range(6)]
+    data = dataset_of(DataLoader(items, batch_size=1))
+    with pytest.raises(ValueError, match=rf"its {part} differ in shape, such as \[2\] and \[3\]"):
+        getattr(data, column)[0]

@@ -330,6 +330,9 @@ class ItemDataset:
             problem = f"dataset {self.name!r}: its {part} are not one array"
             other = ", or name a partition's column: 'dirichlet(0.5, label=topic)'" if part == "labels" else ""
             raise CallerError(f"{problem}, which this needs. Give rolecall.learn.ArrayDataset(x, y){other}.")
+        if len(shapes := sorted({tuple(values.shape[1:]) for values in found})) > 1:
+            problem = f"its {part} differ in shape, such as {list(shapes[0])} and {list(shapes[1])}"
+            raise ValueError(f"dataset {self.name!r}: {problem}, so they are not one array. Pad them to one shape.")
         return np.concatenate([to_numpy(values) for values in found])
 
     def _read_aligned(self, fetch: Callable[[Indices], list[Any]], at: Indices) -> tuple[None, Any]:
