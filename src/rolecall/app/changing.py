@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from numbers import Real
 from types import FunctionType, NoneType
 from typing import Any
@@ -51,11 +52,15 @@ def replace(app: App, roles: str, role: type[Role] | str | RoleSpec | None = Non
 def replace_roles(app: App, roles: str, role: Any, options: dict[str, Any], chosen: Collection[str] = ()) -> App:
     """Do what `replace` does; `chosen` are the options that the user has given to a builder."""
     app = with_presets(app)
+    detached = set[str]()
 
     def change(whole: App, id: RoleId, old: RoleSpec) -> RoleSpec:
         spec = _changed(whole, id, old, role, options)
         checked_alone(whole, id, spec if app.is_expanded else final_role(app, id, spec, "replace"), "replace")
-        _warn_of_split_options(app, id, _load_class(whole, id, role), old, spec)
+        class_ = _load_class(whole, id, role)
+        _warn_of_split_options(app, id, class_, old, spec)
+        lost = (name for name in app.parameters if _refers(old, name) and not _refers(spec, name))
+        detached.update(name for name in lost if name not in getattr(class_, "_mirrored_options", ()))
         if role is not None:
             _warn_of_lost_behavior(whole, id, spec)
             _warn_of_unused_defaults(
@@ -64,8 +69,29 @@ def replace_roles(app: App, roles: str, role: Any, options: dict[str, Any], chos
         return spec
 
     result = _change_roles(app, roles, change)
+    for name in sorted(detached):
+        result = _detach_mirrors(result, name)
     unused = set[str]() if app.is_expanded else _referenced(app) - _referenced(result)
     return with_fields(result, parameters={name: value for name, value in app.parameters.items() if name not in unused})
+
+
+def _refers(spec: RoleSpec, name: str) -> bool:
+    """Return whether an option of a role is the parameter of the same name."""
+    return isinstance(value := spec.options.get(name), str) and value == f"${{{name}}}"
+
+
+def _detach_mirrors(app: App, name: str) -> App:
+    """Replace a parameter by its value if only roles that do not apply it still refer to it."""
+
+    def detach(spec: RoleSpec) -> RoleSpec:
+        if _refers(spec, name):
+            with suppress(ConfigError):  # a missing class may be replaced next
+                if name in getattr(importing.load(spec.class_, "replace", app.import_from), "_mirrored_options", ()):
+                    return structs.replace(spec, options={**spec.options, name: app.parameters[name]})
+        return spec
+
+    roles = {key: {role: detach(spec) for role, spec in specs.items()} for key, specs in app.roles.items()}
+    return app if name in _referenced(result := with_fields(app, roles=roles)) else result
 
 
 def _warn_of_split_options(app: App, id: RoleId, class_: Any, old: RoleSpec, new: RoleSpec) -> None:

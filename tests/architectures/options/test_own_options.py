@@ -215,6 +215,25 @@ def test_value_that_another_role_applies_gets_a_warning(module, built, roles, ch
     assert caplog.text.count("which applies it") == 1
 
 
+@pytest.mark.parametrize("from_file", [False, True])
+@pytest.mark.parametrize(("module", "role"), [(ps, "server/coordinator"), (fedsgd, "server/aggregator")])
+def test_rate_that_no_role_applies_any_more_cannot_be_overridden(module, role, from_file, tmp_path):
+    app = build(module, lr=0.5)
+    if from_file:
+        rc.save(app, tmp_path / "app.yaml")
+        app = rc.load(tmp_path / "app.yaml")
+    changed = rc.replace(app, role, lr=0.01)
+    with pytest.raises(ConfigError, match="lr"):
+        rc.run_sync(changed, engine="sim", overrides=["lr=0.2"])
+    assert digest(changed) == digest(build(module, lr=0.01))
+
+
+def test_parameter_that_the_other_workers_apply_can_be_overridden():
+    changed = rc.replace(build(fedasync, lr=0.5), "client1/trainer", lr=0.01)
+    expected = digest(rc.replace(build(fedasync, lr=0.2), "client1/trainer", lr=0.01))
+    assert rc.run_sync(changed, engine="sim", overrides=["lr=0.2"]).final.digest() == expected
+
+
 def test_server_whose_spec_overrides_the_rate_gets_a_warning_although_workers_still_have_it(caplog):
     coordinator = rc.RoleSpec(ps.app.architecture.roles["coordinator"], {"lr": 0.01})
     assert digest(build(ps, lr=0.5, coordinator=coordinator)) == digest(build(ps, lr=0.01))

@@ -117,9 +117,7 @@ def _require_taken(app: rc.App, changed: rc.App, node: str, name: str, defaults:
         problem = f"{shown} does not take {', '.join(lost)}, which would have no effect"
         raise ConfigError(f"{node}/{name}", problem, hint=f"Add these parameters to {shown}, or remove the options")
     twice = [key for key, value in given.items() if after.options[key] not in (before.options[key], value)]
-    others = (spec for specs in changed.roles.values() for other, spec in specs.items() if other != name)
-    unused = {key for spec in others for key in getattr(spec.class_, "_mirrored_options", ())}
-    twice = [key for key in twice if key in unused or key not in changed.parameters]  # else another role applies it
+    twice = [key for key in twice if key not in changed.parameters]  # else another role applies it
     twice += [key for key in objects if after.elements[key].value is not before.elements[key].value]
     if twice:
         text = "%s/%s: the RoleSpec of %s overrides the builder's %s, which has no effect."
