@@ -43,7 +43,12 @@ from tests.learn.adapters.common import (
     run_manual,
 )
 
-pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+    # On JAX, Keras's own `fit` and `evaluate` cause this for labels of int64.
+    pytest.mark.filterwarnings("ignore:Explicitly requested dtype int64 requested in ShapeDtypeStruct:UserWarning"),
+]
 
 
 class Doubling(layers.Layer):
