@@ -167,7 +167,7 @@ def rounds(history: rc.History) -> Mapping[str, int]:
 async def test_the_others_go_on_without_a_node_that_crashes(sim_seed: int, module: ModuleType) -> None:
     app = module.app(MODEL, shares(4), topology="complete", **{**QUICK, "rounds": 30})
     async with rc.simulation(replace(app, on_failure="continue"), seed=sim_seed, heartbeat_timeout_s=2.0) as sim:
-        sim.at(0.01 * (1 + sim_seed % 5)).crash("node2")
+        sim.at(0.01 + 0.003 * (sim_seed % 5)).crash("node2")  # the shortest run ends at 0.026 s
         done = rounds(await sim.finished())
     assert {name: count for name, count in done.items() if name != "node2"} == dict.fromkeys(
         ["node1", "node3", "node4"], 30
