@@ -31,8 +31,11 @@ def ended(number: int, target: Callable[[], object]) -> int | None:
     child.start()
     told.recv()
     assert child.pid is not None
-    os.kill(child.pid, number)
-    child.join(5)
+    # In a process that a worker thread has forked, Python 3.14 may not run a handler until a signal interrupts a wait.
+    for _ in range(5):
+        if child.exitcode is None:
+            os.kill(child.pid, number)
+            child.join(1)
     code = child.exitcode
     child.kill()
     return code
