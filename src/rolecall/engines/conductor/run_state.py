@@ -36,6 +36,7 @@ from rolecall.engines.recovery.repeats import RepeatedMetrics
 from rolecall.engines.targets import has_protection
 from rolecall.observe.events import printable
 from rolecall.runtime.hosting.context import facts_of
+from rolecall.runtime.hosting.event_loop import get_reporting_clock
 from rolecall.runtime.hosting.role_host import ResolvedRole
 from rolecall.runtime.hosting.run_cache import RunCache
 
@@ -137,7 +138,7 @@ class RunState:
         """The host of each node that shares it with others."""
         self.conductor = _free_name(deployed.app)
         """The id of the conductor."""
-        self.began_s = anyio.current_time()
+        self.began_s = get_reporting_clock()()
         self._warned: set[str] = set()
         self.best: BestModel | None = None if checkpoints is None else checkpoints.resumed_best
         """The best tested round that the nodes have handed over so far."""
@@ -168,7 +169,7 @@ class RunState:
     @property
     def elapsed_s(self) -> float:
         """Seconds since the run began."""
-        return anyio.current_time() - self.began_s
+        return get_reporting_clock()() - self.began_s
 
     def observe(self, record: Record) -> None:
         """Pass a record to the observers, unless it is a metric that a restarted role has logged before."""

@@ -246,7 +246,7 @@ class Agent(MovingAgent, DataAgent, TransferAgent, MonitoredNode):
 
     async def _resolved(self, request: DeployRequest) -> Deployment:
         """Import the part of an application that is on this node, and have the links fit it."""
-        began_s = anyio.current_time() - request.elapsed_s  # before the imports, which take time
+        began_s = self._node.clock() - request.elapsed_s  # before the imports, which take time
         tree = together(request.application, self._node.cache.tables)
         await self._check(tree, "an application", request)
         if self._policy.strict and FOLDED in tree:  # its roles are not listed by node, so they have not been checked

@@ -30,9 +30,7 @@ def start_tracing(
         return
     buffer = node.cache.trace = node.cache.trace or TraceBuffer(request.trace)
     linked = () if node.network is None else node.network.roles
-    tracer = node.tracer = NodeTracer(
-        node.name, buffer, lambda: node.loop.time() - node.began_s, linked, conductor.home
-    )
+    tracer = node.tracer = NodeTracer(node.name, buffer, lambda: node.time_s, linked, conductor.home)
     if node.network is not None and isinstance(node.computing, Threads):  # which a simulated node does not have
         tracer.time_links()
     node.computing = _TracedComputing(node, tracer, node.computing)

@@ -26,6 +26,7 @@ from rolecall.core.ids import RoleId, matches
 from rolecall.core.on_use import OnUse
 from rolecall.core.records import Audited, DeadLetter, LogLine, Observer, Record, StatusChange
 from rolecall.runtime.hosting.computing import ComputeBackend, Threads
+from rolecall.runtime.hosting.event_loop import get_reporting_clock
 from rolecall.runtime.hosting.rounds import RoundGate, RoundWatcher
 from rolecall.runtime.hosting.run_cache import RunCache
 from rolecall.runtime.hosting.waits import NodeWaits
@@ -105,6 +106,7 @@ class NodeContext(ABC):
         "began_s",
         "cache",
         "checker",
+        "clock",
         "computations",
         "computing",
         "dead_letter_count",
@@ -166,7 +168,8 @@ class NodeContext(ABC):
         self.loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self.opened_s = self.loop.time()
-        self.began_s = self.opened_s if began_s is None else began_s
+        self.clock = get_reporting_clock()
+        self.began_s = self.clock() if began_s is None else began_s
         self._last_call_id = 0
         self.computations = 0
         """How often its roles have called `compute`."""
@@ -216,7 +219,7 @@ class NodeContext(ABC):
     @property
     def time_s(self) -> float:
         """Seconds since the run began, or the node if no run is known."""
-        return self.loop.time() - self.began_s
+        return self.clock() - self.began_s
 
     def spawn(self, function: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
         """Start a task of the node, in a context of its own; it must not raise."""

@@ -131,6 +131,12 @@ def is_virtual_time() -> bool:
     return getattr(asyncio._get_running_loop(), "is_virtual", False)
 
 
+def get_reporting_clock() -> Callable[[], float]:
+    """Return the clock of metrics and other records. A simulated skew does not move it, since they are sorted by it."""
+    loop = asyncio.get_running_loop()
+    return getattr(loop, "now_s", loop.time)
+
+
 def has_uvloop() -> bool:
     """Return whether uvloop is installed and loads."""
     try:

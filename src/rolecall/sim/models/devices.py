@@ -211,14 +211,14 @@ class ModelledComputing:
         if not isinstance(cost, Flops) and cost != 0:
             cost = _convert_cost(DEFAULT_COST if cost is None else cost, self._cost_of_sample(role, function, args))
         core = await self.device.core()
-        began_s = self._loop.time()
+        began_s = self._loop.now_s()
         try:
             await self._work(self.device, core, cost)
             return run_inline(partial(function, *args))
         finally:
             self.device.release(core)
             if (times := COMPUTE_TIMES.get()) is not None:
-                times += (began_s, self._loop.time())
+                times += (began_s, self._loop.now_s())
 
     def _cost_of_sample(self, role: RoleId, function: Callable[..., Any], args: tuple[Any, ...]) -> float:
         """Return the operations of one sample, which are counted when the role first computes with data."""
