@@ -213,6 +213,8 @@ class Proxy:
         try:
             while data := await reader.read(65_536):
                 await awake.wait()
+                if writer not in self._writers:  # what was read before a cut must not use up the next one
+                    break
                 passed = data if self._left is None else data[: self._left]
                 writer.write(passed)
                 if self._left is not None:
