@@ -59,8 +59,8 @@ def replace_roles(app: App, roles: str, role: Any, options: dict[str, Any], chos
         checked_alone(whole, id, spec if app.is_expanded else final_role(app, id, spec, "replace"), "replace")
         class_ = _load_class(whole, id, role)
         _warn_of_split_options(app, id, class_, old, spec)
-        lost = (name for name in app.parameters if _refers(old, name) and not _refers(spec, name))
-        detached.update(name for name in lost if name not in getattr(class_, "_mirrored_options", ()))
+        applied = (spec.options.keys() & app.parameters).difference(getattr(class_, "_mirrored_options", ()))
+        detached.update(name for name in applied if _refers(old, name) and not _refers(spec, name))
         if role is not None:
             _warn_of_lost_behavior(whole, id, spec)
             _warn_of_unused_defaults(

@@ -228,6 +228,15 @@ def test_rate_that_no_role_applies_any_more_cannot_be_overridden(module, role, f
     assert digest(changed) == digest(build(module, lr=0.01))
 
 
+class WithoutRate(rc.Role):
+    async def run(self):
+        pass
+
+
+def test_rate_stays_a_parameter_of_the_workers_if_the_new_server_has_none():
+    assert rc.replace(build(ps, lr=0.5), "server/coordinator", WithoutRate).parameters["lr"] == 0.5
+
+
 def test_parameter_that_the_other_workers_apply_can_be_overridden():
     changed = rc.replace(build(fedasync, lr=0.5), "client1/trainer", lr=0.01)
     expected = digest(rc.replace(build(fedasync, lr=0.2), "client1/trainer", lr=0.01))
