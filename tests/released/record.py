@@ -20,7 +20,7 @@ from statistics import fmean
 
 HERE = Path(__file__).resolve().parent
 FIRST = "c2b6e31"
-PACKAGES = ("rolecall", "rolecall.config", "rolecall.errors", "rolecall.learn", "rolecall.types")
+PACKAGES = ("rolecall", "rolecall.config", "rolecall.errors", "rolecall.learn", "rolecall.types", "rolecall.wire")
 SERVERS = ("fedavg", "fedprox", "fedsgd", "hfl")
 PEERS = ("dpsgd", "etree", "gossip", "adpsgd", "wagma")
 RESUMED = ("fedavg", "scaffold", "dpsgd")

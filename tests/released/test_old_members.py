@@ -199,3 +199,23 @@ def test_the_copy_with_targets_is_lazy_keeps_its_state_and_follows_the_original(
     del data, first
     gc.collect()
     assert alive() is None
+
+
+@pytest.mark.parametrize(
+    ("role", "before"),
+    [
+        (base.CollectiveAggregator, ()),
+        (base.GradientAggregator, (0.1,)),
+        (base.LayeredCollectiveAggregator, (2, 1, 0.5, None)),
+        (etree.Cluster, (2, 1, 0.5, None)),
+        (hfl.Cell, (2, 0.1)),
+    ],
+)
+def test_bad_may_be_given_by_position(role, before):
+    assert role(*before, "drop").bad == "drop"
+
+
+def test_other_old_arguments_may_be_given_by_position():
+    assert etree.ETreeCoordinator(20, 5, 3).cluster == {"steps": 3}
+    assert etree.Relocated(20, 5, {"steps": 4}).cluster == {"steps": 4}
+    assert hfl.Cell(2, 0.1, 3).quorum == 3

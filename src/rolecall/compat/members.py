@@ -63,9 +63,12 @@ def _accepts(function: Any, *args: Any, **kwargs: Any) -> bool:
 class Keyword(Struct, frozen=True):
     """An old keyword argument of `function`: "run", "Simulation.__init__".
 
-    Its value is passed as `new`, translated by `values`. Or else `apply`, an adapter, gets the constructed object and
-    the value, and `advice` says what to write instead. Giving both names is an error, unless `overrides_new` is set
-    because a builder fills in `new`.
+    Its value is passed as `new`, translated by `values` or by the adapter `convert`. Or else `apply`, an adapter, gets
+    the constructed object and the value, and `advice` says what to write instead. Giving both names is an error, unless
+    `overrides_new` is set because a builder fills in `new`.
+
+    If it was the last positional argument, `position` has its index, counting `self`, and a type that today's
+    argument in that place cannot have.
     """
 
     function: str
@@ -75,6 +78,8 @@ class Keyword(Struct, frozen=True):
     apply: str = ""
     advice: str = ""
     overrides_new: bool = False
+    convert: str = ""
+    position: tuple[int, type] | None = None
 
     def add_to(self, module: ModuleType) -> None:
         path, _, name = self.function.rpartition(".")
@@ -89,9 +94,15 @@ class Keyword(Struct, frozen=True):
             setattr(owner, name, function)
         function.old_keywords.append(self)
         # Options in an application are checked against the signature.
-        if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in signature.parameters.values()):
+        if all(each.kind is not each.VAR_KEYWORD and each.name != self.old for each in signature.parameters.values()):
             parameters = [*signature.parameters.values(), *_keywords({self.old})]
             function.__signature__ = signature.replace(parameters=parameters)
+
+    def is_last_of(self, args: tuple[Any, ...]) -> bool:
+        """Return whether the positional arguments of a call end with this one."""
+        return (
+            self.position is not None and len(args) == self.position[0] + 1 and isinstance(args[-1], self.position[1])
+        )
 
     def translate(self, kwargs: dict[str, Any]) -> Any:
         """Replace the old keyword among the arguments of a call, and return its value."""
@@ -100,6 +111,8 @@ class Keyword(Struct, frozen=True):
         if self.new in kwargs and not self.overrides_new:
             raise TypeError(f"{name}() got both {self.new!r} and its deprecated name {self.old!r}; give {self.new!r}")
         warn_deprecated(f"the argument `{self.old}` of {name}", self.advice or f"use `{self.new}`")
+        if self.convert:
+            value = load_adapter(self.convert)(value)
         if self.new:
             kwargs[self.new] = self.values.get(value, value) if self.values else value
         return value
@@ -113,6 +126,9 @@ def _with_old_keywords(function: Any) -> Any:
         return [(keyword, keyword.translate(kwargs)) for keyword in keywords if keyword.old in kwargs]
 
     def call(*args: Any, **kwargs: Any) -> Any:
+        for keyword in keywords:
+            if keyword.old not in kwargs and keyword.is_last_of(args):
+                args, kwargs[keyword.old] = args[:-1], args[-1]
         given = translate(kwargs)
         result = function(*args, **kwargs)
         for keyword, value in given:

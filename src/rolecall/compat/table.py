@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import Struct
+
 from rolecall.compat.members import (
     AddedService,
     Attribute,
@@ -212,7 +214,13 @@ NAMES: Final[dict[str, Names]] = {
     "rolecall.fleet.portable": moved("control", "ImportPolicy"),
     "rolecall.fleet.run": moved("", "History run run_sync"),
     "rolecall.observe.outcome": moved("comparing", "outcome", Outcome="ModelQuality"),
-    "rolecall.wire": moved("wire", Limits="WireLimits") | moved("wire.serialization.limits", "DEFAULT_LIMITS"),
+    "rolecall.wire": (
+        moved("wire", Limits="WireLimits")
+        | moved("wire.serialization.limits", "DEFAULT_LIMITS")
+        | adapted("Acks", "links:Acks", "the int Session.received")
+        | adapted("SessionStatistics", "links:SessionStatistics", "the counters of Session")
+        | adapted("Suspicion", "suspicion:Suspicion", "a timeout of your own")
+    ),
     "rolecall.wire.certificates": moved("wire", "create_authority issue read_certificate"),
     "rolecall.wire.exchange": adapted("ExchangeLimits", "links:ExchangeLimits", "rolecall.wire:LinkLimits"),
     "rolecall.wire.limits": moved("wire", "LimitExceeded LinkOverflow Malformed", Limits="WireLimits"),
@@ -290,11 +298,22 @@ _BAD: Final = (
     "invalid updates are excluded from a round; set `quorum=1.0` on the role that collects them to fail instead"
 )
 
+
+def _bad(role: str, index: int) -> Keyword:
+    return Keyword(f"{role}.__init__", "bad", apply="roles:set_bad", advice=_BAD, position=(index, str))
+
+
 MEMBERS: Final[dict[str, list[Member]]] = {
     "rolecall.app.node_role": [
         Attribute("NodeRole", "met", "contact_added"),
         RenamedService("NodeRole", "meet", "add_contacts"),
-        Keyword("NodeRole.__init__", "on_failed", apply="applications:set_on_failed", advice="pass an observer to run"),
+        Keyword(
+            "NodeRole.__init__",
+            "on_failed",
+            apply="applications:set_on_failed",
+            advice="pass an observer to run",
+            position=(2, object),
+        ),
     ],
     "rolecall.app.spec": [
         # `App.shape` and `NodeSpec.host` are fields there, because the constructor of a struct cannot be wrapped.
@@ -320,9 +339,9 @@ MEMBERS: Final[dict[str, list[Member]]] = {
     ],
     "rolecall.architectures.allreduce": [RolesByNode()],
     "rolecall.architectures.base.rounds.aggregators": [
-        Keyword("CollectiveAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
-        Keyword("LayeredCollectiveAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
-        Keyword("GradientAggregator.__init__", "bad", apply="roles:set_bad", advice=_BAD),
+        _bad("CollectiveAggregator", 1),
+        _bad("LayeredCollectiveAggregator", 5),
+        _bad("GradientAggregator", 2),
         Default("UpdateAggregator", "bad", "fail", _BAD),
         Default("GradientStepper", "bad", "fail", _BAD),
         AddedService("CollectiveAggregator", "fails_on_invalid", "services:fails_on_invalid"),
@@ -353,7 +372,14 @@ MEMBERS: Final[dict[str, list[Member]]] = {
     ],
     "rolecall.architectures.etree": [
         RolesByNode(),
-        Keyword("ETreeCoordinator.__init__", "steps", apply="roles:set_steps", advice="use `cluster={'steps': ...}`"),
+        Keyword(
+            "ETreeCoordinator.__init__",
+            "steps",
+            apply="roles:set_steps",
+            advice="use `cluster={'steps': ...}`",
+            position=(3, int),
+        ),
+        _bad("Cluster", 5),
         Attribute("ETreeCoordinator", "steps", "cluster", key="steps"),
     ],
     "rolecall.architectures.fedavg": [RolesByNode()],
@@ -365,7 +391,7 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Attribute("PushAggregator", "patience_s", "deadline_s"),
         ChangedHook("GossipNode", "merge", ("params", "received"), "roles:merge_aged", "it is now `async`"),
     ],
-    "rolecall.architectures.hfl": [RolesByNode(), Keyword("Cell.__init__", "bad", apply="roles:set_bad", advice=_BAD)],
+    "rolecall.architectures.hfl": [RolesByNode(), _bad("Cell", 3)],
     "rolecall.architectures.wagma": [
         RolesByNode(),
         AddedService("GroupAggregator", "total", "services:total", new="mean", bridge="roles:mean_of_total"),
@@ -410,6 +436,15 @@ MEMBERS: Final[dict[str, list[Member]]] = {
         Keyword("Simulation.__init__", "seam", "transport", values={"fast": "frames", "grpc": "bytes"}),
         Keyword("Simulation.__init__", "swarm_s", "faults_s"),
         Keyword("Simulation.__init__", "swarm", apply="applications:add_random_faults", advice="use `faults`"),
+    ],
+    "rolecall.wire.link.session": [
+        Keyword("Session.__init__", "landing", "buffer_pool"),
+        Keyword("Session.connected", "peer_acks", "peer_received", convert="links:count_acks", position=(1, Struct)),
+        Keyword("Session.withdraw", "call_id", "flow", convert="links:name_flow", position=(1, int)),
+        Attribute("Session", "let_go", "close"),
+        Attribute("Session", "unacknowledged", "kept_frames"),
+        Method("Session", "acks", "links:read_acks", "use `received`", property),
+        Method("Session", "statistics", "links:read_statistics", "use the counters of the session", property),
     ],
 }
 """Arguments, attributes and methods by a module that has their class or function today."""
