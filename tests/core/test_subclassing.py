@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import AsyncIterator
 from typing import ClassVar, Generic, TypeVar
 
 import msgspec
@@ -191,3 +192,44 @@ def test_a_decorator_without_wraps_that_hides_a_handler_gets_a_warning(is_on_top
     related, until = {"a": {"others": []}}, rc.config.StopAfter(1)
     rc.run_sync(rc.App(name="test", nodes={"a": rc.NodeSpec()}, roles=roles, relationships=related, until=until))
     assert ("Listener.greet: a decorator hides that it is" in caplog.text) != is_on_top
+
+
+class Greeter(rc.Role):
+    @rc.service
+    async def greet(self) -> str:
+        return "hello"
+
+    @rc.stream
+    async def count(self) -> AsyncIterator[int]:
+        yield 1
+
+
+class Shouter(Greeter):
+    async def greet(self) -> str:
+        return "HELLO"
+
+    async def count(self) -> AsyncIterator[int]:
+        yield 100
+
+
+class CalmAgain(Shouter):
+    greet, count = Greeter.greet, Greeter.count
+
+
+class Listener(rc.Role):
+    other: Greeter = rc.one()
+
+    async def main(self) -> None:
+        async with self.other.count() as numbers:
+            self.log(text=await self.other.greet(), total=sum([number async for number in numbers]))
+
+
+def test_assigning_a_base_class_channel_undoes_an_override():
+    roles = {"a": {"listener": rc.RoleSpec(Listener), "other": rc.RoleSpec(CalmAgain)}}
+    history = rc.run_sync(rc.App(name="calm", nodes={"a": rc.NodeSpec()}, roles=roles), engine="sim")
+    assert (history.last("text"), history.last("total")) == ("hello", 1)
+
+
+def test_an_override_that_is_no_function_is_named():
+    with pytest.raises(rc.errors.DeclarationError, match=r"partial.*must be an `async def`"):
+        type("Odd", (Greeter,), {"greet": functools.partial(print)})

@@ -196,8 +196,12 @@ class Channel(Generic[P, T_co]):
     def _check_handler(self) -> None:
         if not inspect.iscoroutinefunction(self.handler):
             raise DeclarationError(
-                self.handler.__qualname__, f"the handler of a {self.kind} must be an `async def` without `yield`"
+                _name_handler(self.handler), f"the handler of a {self.kind} must be an `async def` without `yield`"
             )
+
+
+def _name_handler(handler: object) -> str:
+    return getattr(handler, "__qualname__", None) or repr(handler)
 
 
 @cache_in_class
@@ -269,7 +273,7 @@ class Stream(Channel[P, T_co]):
         abstract = getattr(self.handler, "__isabstractmethod__", False)
         if not inspect.isasyncgenfunction(self.handler) and not abstract:
             raise DeclarationError(
-                self.handler.__qualname__, "the handler of a stream must be an `async def` that yields its items"
+                _name_handler(self.handler), "the handler of a stream must be an `async def` that yields its items"
             )
 
 

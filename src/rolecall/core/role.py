@@ -67,6 +67,8 @@ def _keep_channels(cls: type) -> None:
                 declare(name, value.overridden(value.handler))
             elif isinstance(inherited, Channel):
                 _warn_of_changed_options(f"{cls.__name__}.{name}", value.options, inherited.options)
+        elif isinstance(inherited, Channel) and isinstance(value, Unbound | UnboundStream):  # `train = Trainer.train`
+            declare(name, inherited.overridden(value.channel.handler))
         elif isinstance(inherited, Channel) and callable(value):
             declare(name, inherited.overridden(value))
     for base in cls.__mro__[1:] if len(cls.__bases__) > 1 else ():  # a mixin does not inherit what it overrides
