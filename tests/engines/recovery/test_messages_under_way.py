@@ -153,6 +153,23 @@ def test_inbox_with_keys_gives_the_undisturbed_result_after_a_rollback(caplog):
     assert "batches still has" not in caplog.text
 
 
+class TakingStage(KeyedStage):
+    step = Stage.step
+
+
+class DrainingStage(KeyedStage):
+    @rc.service
+    async def step(self) -> None:
+        self.state.seen += [batch for _, batch in self.batches.drain()]
+
+
+@pytest.mark.parametrize("stage", [TakingStage, DrainingStage])
+def test_rollback_warns_if_an_inbox_with_keys_is_read_without_them(stage, caplog):
+    app = make_app(rc.RoleSpec(KeyedFeeder, {"fails_at": 5}), stage, start="a/role.run")
+    assert run(app, on_failure="rerun").states["b/role"].seen[:8] == [0, 1, 2, 3, 4, 5, 4, 5]
+    assert caplog.text.count("batches still has messages that have arrived since") == 1
+
+
 class SingleStage(Stage):
     @rc.service
     async def step(self) -> None:

@@ -204,6 +204,7 @@ class BoundedQueue(Generic[M]):
         self._distant_turn = True
         self._reserved: dict[Callable[[bool], bool], _Announced] = {}
         self._reserved_bytes = self._saved = 0
+        self.is_read_by_key = False
 
     def __len__(self) -> int:
         return len(self._items)
@@ -365,6 +366,7 @@ class BoundedQueue(Generic[M]):
     async def _receive(
         self, key: Hashable, sources: Iterable[RoleId | None], alive: RequireAlive | None
     ) -> list[_Entry[M]]:
+        self.is_read_by_key |= key is not None
         receipt: _Receipt[M] = _Receipt(key, sources)
         try:
             for source in list(receipt.taken):
