@@ -461,3 +461,63 @@ def test_a_routine_that_repeats_only_its_baseline_keeps_the_rounds_that_it_skips
     app = rc.App(name="skips", nodes={"a": rc.NodeSpec()}, roles={"a": {"job": rc.RoleSpec(Loop)}}, start="a/job.run")
     history = rc.run_sync(rc.with_policy(app, "rerun", snapshot_every=100, backoff_s=0.01), engine="sim")
     assert failed and {round for round, _ in history.curve("loss")} == {*range(7)}
+
+
+class Scorer(rc.Role):
+    @rc.service
+    async def score(self, round: int, value: int) -> None:
+        self.log(round=round, value=value)
+
+
+class Rounds(msgspec.Struct):
+    done: int = 0
+
+
+class MainDriver(rc.Role):
+    scorer: Scorer = rc.one()
+    state = rc.State(Rounds)
+    value: int = rc.option(1)
+    round_s: float = rc.option(1.0)
+    is_one_round: bool = rc.option(False)
+
+    async def main(self) -> None:
+        while self.state.done < 5:
+            await self.safe_point()
+            step = self.state.done + 1
+            await self.scorer.score(*((1, step) if self.is_one_round else (step, self.value)))
+            await anyio.sleep(self.round_s)
+            self.state.done += 1
+
+
+def crash_a_driver(snapshot_every=100, **drivers):
+    roles = {node: {"driver": rc.RoleSpec(MainDriver, options)} for node, options in drivers.items()}
+    app = rc.App(
+        name="driven",
+        nodes={node: rc.NodeSpec() for node in (*drivers, "server")},
+        roles={**roles, "server": {"scorer": rc.RoleSpec(Scorer)}},
+        relationships={node: {"scorer": "server/scorer"} for node in drivers},
+    )
+
+    async def main():
+        restarting = rc.with_policy(app, "rerun", snapshot_every=snapshot_every)
+        async with rc.simulation(restarting, heartbeat_timeout_s=1) as sim:
+            sim.at(2.5).crash("a", for_s=2)
+            return await sim.finished()
+
+    history = rc.simulate(main, seed=1)
+    assert history.lost_nodes
+    return [(each.values["round"], each.values["value"]) for each in history.metrics if "value" in each.values]
+
+
+def test_a_role_that_a_restarted_main_routine_drives_logs_each_round_once():
+    assert crash_a_driver(a={}) == [(round, 1) for round in range(1, 6)]
+
+
+def test_a_restarted_main_routine_keeps_the_metrics_from_before_its_snapshot():
+    assert crash_a_driver(1, a={"is_one_round": True}) == [(1, step) for step in range(1, 6)]
+
+
+def test_a_role_that_several_main_routines_drive_loses_no_metric():
+    logged = crash_a_driver(a={}, b={"value": 2, "round_s": 4.0})
+    assert [round for round, value in logged if value == 2] == [1, 2, 3, 4, 5]
+    assert {round for round, value in logged if value == 1} == {1, 2, 3, 4, 5}
