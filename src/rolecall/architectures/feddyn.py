@@ -26,7 +26,6 @@ from rolecall.architectures.base.rounds.compression import UplinkState
 from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.architectures.base.training.local import list_user_objectives
 from rolecall.architectures.base.training.model_needs import warn_of_clipping
-from rolecall.core.options import Configurable
 from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Objective, ObjectiveContext, Update, WeightedMean
@@ -48,7 +47,7 @@ _STALE_AFTER_SELECTIONS = 10
 class DynamicRegularizer(Objective):
     """The client's part of FedDyn: adds `alpha * (w - w_received + the sum of its earlier changes)` to gradients."""
 
-    alpha: float = rc.option(0.1, above=0)
+    alpha: float = rc.option(0.1, "the weight of the regularizer", above=0)
     _state_key = _SUM
     least_steps = 1
     is_additive = True
@@ -162,19 +161,13 @@ class DynamicCoordinator(Coordinator):
         return mean.replace(corrected.replace(idle) if idle else corrected)
 
 
-class FedDynSettings(Configurable):
-    """The keywords of the objective."""
-
-    alpha: float = rc.option(0.1, "the weight of the regularizer", above=0)
-
-
 def _assemble(build: Build) -> rc.App:
     plain = fedavg.assemble_variant(build, {"rule": rc.ElementSpec(WeightedMean, options={"weighting": "equal"})})
     for word in filter(build.get, ("transforms", "rule")):
         logger.warning(_ALTERED, word, "Remove it, or use fedprox")
     if has_own_hook(build.role_class("aggregator"), "merged", "aggregate"):
         logger.warning(_ALTERED, "aggregator", "Use fedprox for that")
-    return with_algorithm_objective(build, plain, DynamicRegularizer, "alpha", extensions=[ConfirmingClient])
+    return with_algorithm_objective(build, plain, DynamicRegularizer, extensions=[ConfirmingClient])
 
 
 _REFUSES = {
@@ -182,7 +175,7 @@ _REFUSES = {
     "privacy": "its server must know the clients' exact changes, which clipping and noise alter. Use fedavg or fedprox",
 }
 FEDDYN = fedavg.FEDAVG.variant(
-    "feddyn", _assemble, coordinator=DynamicCoordinator, settings=[FedDynSettings], refuses=_REFUSES
+    "feddyn", _assemble, coordinator=DynamicCoordinator, settings=[DynamicRegularizer], refuses=_REFUSES
 )
 
 

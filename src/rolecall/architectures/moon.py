@@ -14,7 +14,6 @@ from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.seams import with_algorithm_objective
 from rolecall.core.notices import warn_once
-from rolecall.core.options import Configurable
 from rolecall.learn import Objective, ObjectiveContext
 
 if TYPE_CHECKING:
@@ -26,9 +25,9 @@ __all__ = ("Contrastive", "app")
 class Contrastive(Objective):
     """MOON's loss, with the options of `app`. It is 0 in a client's first round, which has no previous model."""
 
-    mu: float = rc.option(1.0, minimum=0)
-    temperature: float = rc.option(0.5, above=0)
-    head: str | None = None
+    mu: float = rc.option(1.0, "the weight of the contrastive loss", minimum=0)
+    temperature: float = rc.option(0.5, "the temperature of the contrastive loss", above=0)
+    head: str | None = rc.option(None, "the layer whose input is the representation; by default the output layer")
     _state_key = "moon.previous"
 
     def on_start(self, net: nn.Module, context: ObjectiveContext) -> None:
@@ -58,19 +57,11 @@ class Contrastive(Objective):
         context.keep_model(self._state_key, net)
 
 
-class MoonSettings(Configurable):
-    """The keywords of the objective."""
-
-    mu: float = rc.option(1.0, "the weight of the contrastive loss", minimum=0)
-    temperature: float = rc.option(0.5, "the temperature of the contrastive loss", above=0)
-    head: str | None = rc.option(None, "the layer whose input is the representation; by default the output layer")
-
-
 def _assemble(build: Build) -> rc.App:
-    return with_algorithm_objective(build, fedavg.assemble_variant(build), Contrastive, "mu", "temperature", "head")
+    return with_algorithm_objective(build, fedavg.assemble_variant(build), Contrastive)
 
 
-MOON = fedavg.FEDAVG.variant("moon", _assemble, settings=[MoonSettings])
+MOON = fedavg.FEDAVG.variant("moon", _assemble, settings=[Contrastive])
 
 
 @MOON.builder

@@ -18,7 +18,7 @@ from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 
 REQUIRED: Final[Any] = inspect.Parameter.empty
-_OWN, _TAKES = "__rolecall_options__", "__rolecall_takes__"
+OWN_OPTIONS, _TAKES = "__rolecall_options__", "__rolecall_takes__"
 
 
 class Option(msgspec.Struct, frozen=True):
@@ -255,7 +255,7 @@ def _list_options(base: type, below: Mapping[str, Option]) -> dict[str, Option]:
     assigned = {
         name: with_default(each, vars(base)[name]) for name, each in below.items() if _assigns(base, name, each)
     }
-    return assigned | dict(vars(base).get(_OWN, {}))
+    return assigned | dict(vars(base).get(OWN_OPTIONS, {}))
 
 
 def _is_member(value: object) -> bool:
@@ -272,14 +272,15 @@ def _assigns(base: type, name: str, declared: Option) -> bool:
 def _find_owner(cls: type, name: str, declared: Option) -> type | None:
     """Return the class that decides the default of an option."""
     return next(
-        (base for base in cls.__mro__ if name in vars(base).get(_OWN, ()) or _assigns(base, name, declared)), None
+        (base for base in cls.__mro__ if name in vars(base).get(OWN_OPTIONS, ()) or _assigns(base, name, declared)),
+        None,
     )
 
 
 def _collect_options(cls: type) -> None:
     """Record the options in the body of a class and of its plain mixins, and leave their defaults as attributes."""
     for base in cls.__mro__[1:]:
-        if _OWN not in vars(base) and any(isinstance(value, Option) for value in vars(base).values()):
+        if OWN_OPTIONS not in vars(base) and any(isinstance(value, Option) for value in vars(base).values()):
             _collect_options(base)
     inherited = _merge_options(cls.__mro__[1:])
     own: dict[str, Option] = {}
@@ -294,7 +295,7 @@ def _collect_options(cls: type) -> None:
             own[name] = with_default(inherited[name], value)
     if unknown := [name for name in own if name.startswith("_")]:
         raise DeclarationError(f"{type_name(cls)}.{unknown[0]}", "the name of an option must be public")
-    setattr(cls, _OWN, own)
+    setattr(cls, OWN_OPTIONS, own)
 
 
 def _add_constructor(cls: type) -> None:
@@ -314,7 +315,7 @@ def _add_constructor(cls: type) -> None:
     signature = _make_signature(options, inner)
     is_outermost = inner is None or not any(_describe_generated(vars(base).get("__init__")) for base in inner.__mro__)
     required = {name for name, each in options.items() if each.default is REQUIRED}
-    late = {name for base in cls.__mro__ for name, each in vars(base).get(_OWN, {}).items() if each.is_late}
+    late = {name for base in cls.__mro__ for name, each in vars(base).get(OWN_OPTIONS, {}).items() if each.is_late}
 
     def __init__(self: Configurable, *args: Any, **kwargs: Any) -> None:
         bound: inspect.BoundArguments | None = None
@@ -357,14 +358,14 @@ def _warn_of_written_defaults(cls: type, inner: type) -> None:
 
 def _may_be_dataclass(cls: type) -> bool:
     """Return whether a class of the user's declares no new option, and has a plain field that is not an option."""
-    own: Mapping[str, Option] = vars(cls)[_OWN]
+    own: Mapping[str, Option] = vars(cls)[OWN_OPTIONS]
     fields = [name for name in read_annotations(cls) if name not in own and not _is_member(vars(cls).get(name))]
     return bool(fields) and not is_packaged(cls) and all(each.owner is not cls for each in own.values())
 
 
 def _copy_default(cls: type, name: str, declared: Option) -> Any:
     body = vars(_find_owner(cls, name, declared) or object)
-    own = body.get(_OWN, {})
+    own = body.get(OWN_OPTIONS, {})
     return _copy_containers(own[name].default if name in own else body.get(name, declared.default), 8)
 
 

@@ -7,9 +7,11 @@ from numbers import Real
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Union, dataclass_transform, get_args, get_origin
 
+from msgspec import structs
+
 from rolecall.core.annotations import class_hints, read_annotations
 from rolecall.core.errors import DeclarationError
-from rolecall.core.options import REQUIRED, Option, require
+from rolecall.core.options import OWN_OPTIONS, REQUIRED, Option, require
 
 
 @dataclass_transform(eq_default=False)
@@ -48,8 +50,9 @@ class WithFields:
 
 def _take_options(cls: Any) -> None:
     """Replace each `rc.option` of a class by its default, and keep the declaration."""
-    cls._own_options = {name: value for name, value in vars(cls).items() if isinstance(value, Option)}
-    for name, declared in cls._own_options.items():
+    own = {name: structs.replace(value, owner=cls) for name, value in vars(cls).items() if isinstance(value, Option)}
+    setattr(cls, OWN_OPTIONS, own)
+    for name, declared in own.items():
         if name not in read_annotations(cls):
             raise DeclarationError(
                 cls.__name__, f"the option `{name}` has no type", hint=f"Write `{name}: float = ...`"
@@ -59,7 +62,7 @@ def _take_options(cls: Any) -> None:
 
 def _check_option(owner: object, name: str, value: object) -> None:
     """Raise `ConfigError` if a field is an `rc.option` and the value is out of its range."""
-    tables = (vars(base).get("_own_options", {}) for base in type(owner).__mro__)
+    tables = (vars(base).get(OWN_OPTIONS, {}) for base in type(owner).__mro__)
     if (declared := next((table[name] for table in tables if name in table), None)) is None:
         return
     if declared.describe_range() and not declared.choices:  # `check` lets values other than numbers pass

@@ -14,7 +14,7 @@ from rolecall.architectures.base.training.local import Minimizing
 from rolecall.architectures.base.transforming import Transforming
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range, matches
-from rolecall.core.options import Configurable
+from rolecall.core.options import Configurable, declared_options
 from rolecall.core.protocols import conforms
 from rolecall.learn import Trainable
 from rolecall.learn.objective_settings import apply_settings, read_settings
@@ -49,10 +49,10 @@ def with_seams(build: Build, app: rc.App, trainers: str) -> rc.App:
 
 
 def with_algorithm_objective(
-    build: Build, app: rc.App, kind: type[Objective], *names: str, extensions: Sequence[type[rc.Role]] = ()
+    build: Build, app: rc.App, kind: type[Objective], extensions: Sequence[type[rc.Role]] = ()
 ) -> rc.App:
-    """Return an application whose `trainer` roles also minimize `kind`; the keywords `names` are its arguments."""
-    element = rc.ElementSpec(kind, options=build.refer(*names))
+    """Return an application whose `trainer` roles also minimize `kind`; its options are keywords."""
+    element = rc.ElementSpec(kind, options=build.refer(*declared_options(kind)))
     app = with_fields(app, parameters={**app.parameters, **build.parameters.values})
     return _with_objectives(build, app, "*/trainer", [kind()], *extensions, algorithm_objective=element)
 
