@@ -95,3 +95,15 @@ def test_an_override_changes_the_unit_of_a_round_if_it_removes_the_other():
     by_steps, by_epochs = (fedavg.app(small_net(), DATA, **options, **more) for more in ({"local_steps": 2}, {}))
     changed = rc.run_sync(by_steps, engine="sim", overrides=["local_steps=null", "epochs=1"])
     assert changed.final == rc.run_sync(by_epochs, engine="sim").final != rc.run_sync(by_steps, engine="sim").final
+
+
+@pytest.mark.parametrize("name", ["dpsgd", "gossip", "prsgd"])
+def test_peers_warn_of_keep_optimizer_beside_a_training_function(name, caplog):
+    builder = importlib.import_module(f"rolecall.architectures.{name}").app
+    model = rc.learn.TorchModel(small_net(), train=lambda net, loader, context: None)
+    given = {"test": DATA[0]} | ({} if name == "prsgd" else {"topology": "ring"})
+    builder(model, DATA, **given)
+    builder(small_net(), DATA, **given, keep_optimizer=True)
+    assert not caplog.records
+    builder(model, DATA, **given, keep_optimizer=True)
+    assert "keep_optimizer=True has no effect, since the model has a custom training function" in caplog.text

@@ -42,12 +42,16 @@ def _is_plain(value: Any) -> bool:
     return value is None or isinstance(value, int | float)
 
 
+def explain_lost_optimizer(model: Any) -> str | None:
+    """Return why a model cannot keep its optimizer's state from round to round; None if it can."""
+    if getattr(model, "can_keep_optimizer", not getattr(model, "has_own_training", False)) is False:
+        return "the model has a custom training function, which creates a new optimizer in each call"
+    if hasattr(model, "fit") and not hasattr(model, "apply_gradient") and not hasattr(model, "state_dict"):
+        return "the model has no `train` and `apply_gradient`, which would keep the optimizer's state"
+    return None
+
+
 def require_kept_optimizer(model: Any) -> None:
     """Raise `ConfigError` for a model that has no optimizer whose state could be kept from round to round."""
-    if getattr(model, "can_keep_optimizer", not getattr(model, "has_own_training", False)) is False:
-        problem = "the model has a custom training function, which creates a new optimizer in each call"
-    elif hasattr(model, "fit") and not hasattr(model, "apply_gradient") and not hasattr(model, "state_dict"):
-        problem = "the model has no `train` and `apply_gradient`, which would keep the optimizer's state"
-    else:
-        return
-    raise ConfigError("keep_optimizer", problem, hint="Remove keep_optimizer")
+    if problem := explain_lost_optimizer(model):
+        raise ConfigError("keep_optimizer", problem, hint="Remove keep_optimizer")

@@ -12,7 +12,8 @@ from msgspec import UNSET
 import rolecall as rc
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.architecture import ROLE_KINDS, Architecture, Build, role_class
-from rolecall.architectures.base.building.parameters import BuilderParameters
+from rolecall.architectures.base.building.parameters import BuilderParameters, explain_lost_optimizer
+from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
 from rolecall.architectures.base.families.elements import (
     AnyData,
@@ -108,6 +109,8 @@ def connect_peers(
     elements = {**workload.of_trainer, **workload.of_tester, **(elements or {})}
     if TrainingSettings in build.architecture.settings:
         check_local_training(build.name, LocalTraining(build.get("epochs")), build.get("local_steps") or 1)
+        if build.given.get("keep_optimizer") and (why := explain_lost_optimizer(build.model)):
+            warn_of_no_effect(build.name, "keep_optimizer=True", why, "Remove it")  # released programs may give it
         taken = (name for name in ("epochs", "keep_optimizer") if name in build.defaults)
         elements["local_training"] = rc.ElementSpec(LocalTraining, options=build.refer(*taken))
     testers: list[type[rc.Role]] = [Tester] if workload.test else []
