@@ -489,8 +489,8 @@ class MainDriver(rc.Role):
             self.state.done += 1
 
 
-def crash_a_driver(snapshot_every=100, **drivers):
-    roles = {node: {"driver": rc.RoleSpec(MainDriver, options)} for node, options in drivers.items()}
+def crash_a_driver(snapshot_every=100, driver=MainDriver, at_s=2.5, **drivers):
+    roles = {node: {"driver": rc.RoleSpec(driver, options)} for node, options in drivers.items()}
     app = rc.App(
         name="driven",
         nodes={node: rc.NodeSpec() for node in (*drivers, "server")},
@@ -501,7 +501,7 @@ def crash_a_driver(snapshot_every=100, **drivers):
     async def main():
         restarting = rc.with_policy(app, "rerun", snapshot_every=snapshot_every)
         async with rc.simulation(restarting, heartbeat_timeout_s=1) as sim:
-            sim.at(2.5).crash("a", for_s=2)
+            sim.at(at_s).crash("a", for_s=2)
             return await sim.finished()
 
     history = rc.simulate(main, seed=1)
@@ -521,3 +521,16 @@ def test_a_role_that_several_main_routines_drive_loses_no_metric():
     logged = crash_a_driver(a={}, b={"value": 2, "round_s": 4.0})
     assert [round for round, value in logged if value == 2] == [1, 2, 3, 4, 5]
     assert {round for round, value in logged if value == 1} == {1, 2, 3, 4, 5}
+
+
+class DriverWithoutSafePoints(MainDriver):
+    async def main(self) -> None:
+        while self.state.done < 5:
+            await self.scorer.score(1, self.state.done + 1)
+            self.state.done += 1
+            await anyio.sleep(self.round_s)
+
+
+def test_a_main_routine_that_continues_from_a_periodic_snapshot_replaces_no_metric():
+    logged = crash_a_driver(driver=DriverWithoutSafePoints, at_s=12.0, a={"round_s": 4.5})
+    assert logged == [(1, step) for step in range(1, 6)]

@@ -193,7 +193,8 @@ class Routines:
         self._hung.difference_update(roles)
         for role in roles if mains else ():
             is_at_safe_point = self.snapshots.get_saved_round(f"{role}.main") is not None
-            driven = self.snapshots.list_driven(role, roles) if role in self.supervisor.outages else []
+            goes_back = is_at_safe_point and role in self.supervisor.outages
+            driven = self.snapshots.list_driven(role, roles) if goes_back else []
             self._run.repeats.restart(role, (), [role, *driven], is_at_safe_point=is_at_safe_point)
         self.snapshots.warn_of_restart(role for role in roles if role in self.supervisor.outages)
         self.supervisor.note_return(node, roles)
