@@ -150,6 +150,7 @@ def managed(app: rc.App, who: str) -> rc.App:
     return msgspec.structs.replace(app, roles=roles, relationships=relationships)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("slack", [0, 1, 3])
 async def test_nobody_runs_further_ahead_than_the_slack(slack: int) -> None:
     history = await rc.run(application(slack, [0, 20, 70, 400]), engine="sim", seed=1, verify_messages=True)

@@ -56,6 +56,7 @@ def train(app, engine="sim", **options):
     return rc.run_sync(app, engine=engine, **options).final.digest()
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("module", "word", "text", "part"),
     [
@@ -88,6 +89,7 @@ def decay(round, first=0.4, token=None):
     return first / round
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("module", [fedavg, hfl, dpsgd])
 @pytest.mark.parametrize("lr", [decay, partial(decay, first=0.1, token=(2, 3))])
 def test_a_saved_application_keeps_its_schedule(module, lr, tmp_path):
@@ -172,6 +174,7 @@ def test_a_saved_setting_that_the_class_no_longer_has_is_refused(tmp_path):
         train(rc.load(file))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("module", "word", "before", "after", "message"),
     [

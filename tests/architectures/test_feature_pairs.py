@@ -253,7 +253,7 @@ def test_a_pair_equals_the_serial_reference(name, features, tmp_path):
     check_against_reference(name, features, tmp_path)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(12)
 @pytest.mark.parametrize(("name", "features"), LARGEST, ids=name_case)
 def test_all_features_that_combine_equal_the_serial_reference_together(name, features, tmp_path):
     check_against_reference(name, [feature for feature in features if feature != "resume"], tmp_path)
@@ -265,7 +265,7 @@ def test_all_features_that_combine_resume_together(name, features, tmp_path):
     check_against_reference(name, features, tmp_path)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_exactly_the_listed_pairs_are_refused_when_they_are_built(name):
     refused = []

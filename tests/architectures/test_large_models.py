@@ -43,7 +43,7 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> set[threading.Thread]:
     return found
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("architecture", [adpsgd, allreduce, dpsgd, fedavg, gossip, wagma], ids=lambda of: of.__name__)
 def test_large_models_are_merged_in_threads(architecture: Any, threads: set[threading.Thread]) -> None:
     options = {"optimizer": FedAvgM()} if architecture is fedavg else {}

@@ -54,6 +54,7 @@ def merged(request, monkeypatch):
         monkeypatch.setattr(host, "SMALL_BYTES", 0)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("adapt_first", [False, True])
 def test_a_peer_holds_fewer_than_three_models(live, merged, adapt_first):
     app = dpsgd.app(make_net(), SHARDS[:16], topology="ring", rounds=4, lr=1e-6, adapt_first=adapt_first)
@@ -82,6 +83,7 @@ def test_the_peer_that_holds_the_model_keeps_its_best(model):
     assert history.best_round == 1 and history.best == run_scored_peers(1, model).final != history.final
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("build", "options"), [(fedsgd.app, {}), (hfl.app, {"cells": 1, "steps": 1})])
 def test_gradients_are_released_as_they_arrive(live, merged, build, options):
     rc.run_sync(with_threads(build(make_net(), SHARDS, rounds=2, lr=1e-6, **options), 1), seed=1)
@@ -116,6 +118,7 @@ class SecondDiverges(GradientTrainer):
         return structs.replace(found, values=found.values * np.nan) if self.id.home.endswith("2") else found
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("build", "options", "role", "collecting"),
     [
@@ -149,6 +152,7 @@ class FirstDiverges(Objective):
             net[0].weight.data.fill_(np.nan)
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("builder", "options", "engine"),
     [

@@ -203,7 +203,7 @@ def learned(architecture: str, name: str) -> float:
     return rc.run_sync(app, engine="sim", seed=1).last("accuracy") or 0.0
 
 
-@pytest.mark.sample(9)
+@pytest.mark.sample(36)
 @pytest.mark.parametrize(("architecture", "name"), ALL if SOAK else USUAL)
 def test_what_people_bring_is_learned_as_well_as_in_one_place(architecture: str, name: str) -> None:
     if (architecture, name) == ("moon", "own loop"):

@@ -48,6 +48,7 @@ class FixedAdam(torch.optim.Adam):
         super().__init__(parameters, 0.05)
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("module", "options", "make_model"),
     [

@@ -134,6 +134,7 @@ def note_seed(net, loader, context):
     drawn[-1] = context.seed
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("model", "options"),
     [

@@ -48,6 +48,7 @@ def own_peers(model, data, **options):
     return peers_app("own", Overlapping, model, data, options, related={"worker": {"everyone": "node*/worker"}})
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("build", "options"), [(dpsgd.app, {"topology": "ring"}), (own_peers, {})], ids=["dpsgd", "send_value"]
 )
@@ -59,6 +60,7 @@ def test_a_peer_computes_while_its_model_travels(build, options):
     assert both == pytest.approx(max(computing, sending), rel=0.05)
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize(
     ("builder", "options"),
@@ -78,6 +80,7 @@ def test_a_short_batch_takes_the_same_time_with_steps_as_with_epochs(builder, op
     assert time_training(builder, **options) == pytest.approx(time_training(fedavg, rounds=1, epochs=3), rel=0.02)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("kind", "hops"), [("ring", 14), ("butterfly", 6), ("tree", 6)])
 def test_a_hop_of_an_allreduce_takes_one_latency(kind, hops):
     async def end(rounds):
@@ -133,6 +136,7 @@ def list_test_times(history):
     return [time_s for time_s, _ in history.curve("accuracy", over="time_s")]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("speeds", "options"),
     [({"helper1": 200}, {"helpers": [200]}), ({"node1": 4}, {"bandwidths": [4, 1, 1, 1]})],

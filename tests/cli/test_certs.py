@@ -60,6 +60,7 @@ def test_without_an_authority_the_command_that_makes_one_is_named(tmp_path: Path
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["a/b", "../evil", "ca", "", "edge[3-1]"])
 def test_names_that_no_node_can_have_are_refused(folder: Path, rolecall: Rolecall, name: str) -> None:
     before = sorted(folder.parent.rglob("*"))

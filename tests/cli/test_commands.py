@@ -27,7 +27,7 @@ def test_help_loads_nothing_heavy() -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 def test_help_is_complete_and_has_an_example(rolecall: Rolecall, command: list[str]) -> None:
     done = rolecall(*command, "--help")

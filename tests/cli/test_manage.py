@@ -381,6 +381,7 @@ def test_a_run_goes_on_where_it_cannot_be_recorded(
     assert "warning: rolecall: the commands cannot find this run or node: " in done.out
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", COMMANDS)
 def test_help_has_an_example(rolecall: Rolecall, name: str) -> None:
     done = rolecall(name, "--help")

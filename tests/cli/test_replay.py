@@ -34,6 +34,7 @@ def recorded(rolecall, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):  # type
     return record
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("options", [["sim"], ["sim", "--checkpoint-every", "2"], ["local"]])
 def test_a_run_comes_out_the_same(rolecall, recorded, options: list[str]) -> None:  # type: ignore[no-untyped-def]
     directory = recorded("--engine", *options)

@@ -82,6 +82,7 @@ def test_an_override_whose_parameter_was_removed_is_named(run, app):
     assert "no longer applies: --set label=a: there is no parameter 'label'" in said
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["local", "sim"])
 def test_a_resumed_run_replays_without_the_earlier_directory(run, rolecall, engine, tmp_path):
     first, _ = run("app.yaml", "--engine", engine, "--checkpoint-every", "1")
@@ -104,7 +105,7 @@ def test_a_simulated_run_without_checkpoints_has_its_best_model(run):
     assert rc.Tensors.load(directory / "best-model.safetensors") == rc.Tensors.load(directory / "model.safetensors")
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("command", [["run", "--resume"], ["replay"]])
 @pytest.mark.parametrize(
     ("content", "message"),
@@ -182,6 +183,7 @@ def test_fewer_rounds_than_the_checkpoint_has_get_a_warning(run):
     assert "rounds is 2, but the checkpoint is of round 4" in (second / "log.txt").read_text()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("name", "text"), [("dpsgd", "the mean of 3 roles"), ("local-only", "own models are not in it"), ("fedavg", None)]
 )
@@ -206,6 +208,7 @@ def test_the_clients_models_of_a_command_are_in_its_checkpoint(rolecall, tmp_pat
     assert len(models) == 4 and models == rc.run_sync(app, engine="sim").models
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("first", "second", "warns"),
     [
@@ -258,6 +261,7 @@ def test_a_copied_project_imports_its_own_modules_unless_it_says_otherwise(tmp_p
     assert f"imported {tmp_path}/d/tiny_roles.py" in run("d", "--resume", "runs")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("name", "application"), [("app.yaml", "app.yaml"), ("app.yaml", "."), ("app.yml", ".")])
 def test_a_copy_takes_only_those_directories_along_that_were_copied(run, tmp_path, monkeypatch, name, application):
     (tmp_path / "repo/study/own").mkdir(parents=True)

@@ -96,6 +96,7 @@ def test_a_trial_and_a_run_on_nodes_do_not_continue_each_other(run, capsys):
     assert find_last_run(Path("study.py"), Path("runs"), "nodes").directory == first
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("changed", ["clients=3", "clients=['north', 'south']", "clients=2, lr=0.5"])
 def test_a_finished_run_is_not_the_result_of_a_changed_application(run, rolecall, changed):
     first = run()

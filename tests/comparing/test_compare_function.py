@@ -199,6 +199,7 @@ def decay(round, gamma=0.5, note=None):
     return 0.5 * gamma**round
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("name", "values", "label"),
     [

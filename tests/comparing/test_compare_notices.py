@@ -110,6 +110,7 @@ def test_a_budget_of_bytes_is_refused_without_models_to_send():
     assert not finished
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("budget", [{"samples": 10**5}, {"seconds": 1e3}, {"bytes": 1e9}])
 def test_a_run_ends_at_its_last_model_when_its_privacy_budget_is_spent(budget, caplog):
     privacy = CentralDP(1.0, epsilon=7, noise_seed=1)

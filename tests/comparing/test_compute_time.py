@@ -77,6 +77,7 @@ def test_each_gradient_of_a_grouped_convolution_costs_one_forward_pass(groups, d
     assert TorchModel(net).count_flops(data) == 2 * first + 2 * second
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("module", "options"),
     [(fedavg, {}), (fedsgd, {}), (ps, {}), (dpsgd, {"local_steps": 3}), (diloco, {"local_steps": 3})],

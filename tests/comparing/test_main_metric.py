@@ -65,6 +65,7 @@ def watch(path: Path) -> WatchedRun:
 
 
 # The error falls in every round, so "max mae" disagrees with the default.
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("named", "name", "round"), [(None, "loss", 3), ("max mae", "mae", 1)])
 def test_run_follows_the_main_metric(tmp_path: Path, named: str | None, name: str, round: int) -> None:
     history = rc.run_sync(build(main_metric=named), run_dir=tmp_path, checkpoint_every=1)
@@ -237,6 +238,7 @@ def test_long_names_stay_readable(tmp_path: Path) -> None:
     comparison.plot_summary(tmp_path / "summary.svg")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [fedrep.app, local_only.app])
 def test_personal_models_are_ranked_by_held_out_data_everywhere(builder: Any, tmp_path: Path) -> None:
     model = TorchModel(lambda: nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1)), loss="mse", seed=0)
@@ -248,6 +250,7 @@ def test_personal_models_are_ranked_by_held_out_data_everywhere(builder: Any, tm
     assert (summary["main_value"], summary["loss"]) == pytest.approx([*map(history.last, ("client_loss", "loss"))])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("fault", ["full", "replaced"])
 def test_comparison_outlives_its_run_directories(tmp_path, charge_run_directories, caplog, fault):
     finished = []

@@ -62,6 +62,7 @@ class Distilling(Objective):
         return (outputs - self.teacher.eval()(inputs)).square().mean()
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("make", "leaks"),
     [
@@ -170,6 +171,7 @@ def test_a_sweep_of_a_field_skips_objectives_without_it(caplog):
     assert "objective.beta applies to a, and not to b" in caplog.text
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("own", "options", "warns"),
     [

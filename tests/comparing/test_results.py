@@ -94,6 +94,7 @@ def test_figures_are_saved_by_their_ending(tmp_path):
         SWEEP.plot_summary(tmp_path / "a")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("plot", [Comparison.plot, Comparison.plot_summary])
 def test_a_figure_displays_in_a_notebook_that_has_not_imported_pyplot(plot):
     pytest.importorskip("matplotlib")

@@ -17,6 +17,7 @@ from .contract_roles import LEDGER, Called, Caller
 MEMBERS = "bcd"
 
 
+@pytest.mark.sample(2)
 @property_of
 @both_transports
 async def test_answers_come_in_the_order_of_the_members(sim_seed: int, transport: Any) -> None:
@@ -35,7 +36,7 @@ async def test_answers_come_in_the_order_of_the_members(sim_seed: int, transport
     assert orders == [[f"{name}/called" for name in MEMBERS]] * 8
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(12)
 @property_of
 @both_transports
 @pytest.mark.parametrize("late", ["cancel", "ignore", "keep"])

@@ -61,7 +61,7 @@ def waiting(sim: Any, channel: str) -> Callable[[], bool]:
     return bounded
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(9)
 @property_of
 @both_transports
 @pytest.mark.parametrize(

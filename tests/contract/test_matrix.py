@@ -278,7 +278,7 @@ def test_the_matrix_has_every_kind_of_frame() -> None:
     assert set(SCENARIOS) == set(EXPECTED)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("fault", [None, *FAULTS])
 @pytest.mark.parametrize("kind", SCENARIOS, ids=lambda kind: kind.__name__)
 def test_what_goes_wrong_with_a_frame_ends_as_the_contract_says(kind: type, fault: str | None) -> None:

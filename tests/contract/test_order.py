@@ -14,7 +14,7 @@ SIZES = (0, 100, 400_000)
 """Of what is sent: the last goes in pieces, and what is small overtakes it where it may."""
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(12)
 @property_of
 @both_transports
 @pytest.mark.parametrize("channel", ["note", "waits"])

@@ -38,6 +38,7 @@ class FastRole(rc.Role):
     lr = 0.5
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("mixin", [Fast, FastOption, FastRole])
 def test_a_mixin_changes_a_default(mixin):
     class Mine(mixin, fedavg.Trainer):
@@ -171,6 +172,7 @@ def test_a_decorator_around_a_channel_is_refused():
                 pass
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_on_top", [False, True])
 def test_a_decorator_without_wraps_that_hides_a_handler_gets_a_warning(is_on_top, caplog):
     def timed(function):

@@ -131,7 +131,7 @@ DAMAGE = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_a_damaged_file_is_named_and_the_rest_is_shown(simulated, tmp_path, damage):
     for name in ("metrics.jsonl", "trace.jsonl", "summary.json"):
@@ -179,6 +179,7 @@ def test_thinning_keeps_a_spike_in_the_band_and_a_diverged_peer_does_not_improve
     assert loss["y"] == [None]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_deleted_first", [True, False])
 def test_a_directory_that_is_reused_shows_only_the_new_run(copied, tmp_path, is_deleted_first):
     other = run_to_end(write_fedavg(tmp_path, name="other", clients=2, rounds=2))

@@ -58,6 +58,7 @@ class Jitter:
         return mean * random.random(), state
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("engine", ["local", "sim"])
 @pytest.mark.parametrize(
     ("options", "named"),

@@ -36,6 +36,7 @@ def echoing(arrays, size, **limits):
     )
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("options", ENGINES)
 @pytest.mark.parametrize("app", [echoing(8_193, 1), echoing(1, LIMIT, message_bytes=LIMIT)], ids=["arrays", "bytes"])
 def test_error_at_a_limit_names_the_option_that_raises_it(app, options):

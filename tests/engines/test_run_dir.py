@@ -43,6 +43,7 @@ def run_command(*words):
     subprocess.run([sys.executable, "-m", "rolecall", *map(str, words)], cwd=ROOT, check=True)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["local", "sim", pytest.param("processes", marks=pytest.mark.integration)])
 def test_the_dashboard_reads_a_run_of_objects_in_memory(engine, tmp_path):
     history = rc.run_sync(build(), engine=engine, overrides=["lr=0.2"], run_dir=tmp_path / "a")
@@ -74,6 +75,7 @@ def test_a_demo_records_its_settings(tmp_path):
     assert WatchedRun(locate_run(str(tmp_path))).describe()["settings"][:2] == ["rounds=1", "lr=0.02"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_separate", [False, True])
 def test_a_resumed_run_has_all_rounds_and_leaves_the_earlier_directory_unchanged(is_separate, tmp_path):
     first, separate = tmp_path / "a", {"checkpoints": tmp_path / "kept", "resume": "last"} if is_separate else {}

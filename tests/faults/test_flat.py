@@ -64,6 +64,7 @@ def objects() -> int:
     return len(gc.get_objects())
 
 
+@pytest.mark.sample(2)
 @pytest.mark.every_loop
 async def test_nothing_grows(cluster, count) -> None:
     messages = count(20_000, 1_000_000)

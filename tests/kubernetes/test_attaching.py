@@ -64,6 +64,7 @@ def test_id_is_printed_as_it_was_parsed(text):
     assert str(ClusterRunId.parse(text)) == text
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", ["status", "logs", "stop", "top", "pause", "dashboard", "fetch"])
 @pytest.mark.parametrize("text", ["k8s:team", "k8s:team/../a", "k8s:Team/a"])
 def test_malformed_id_is_refused_with_its_form(name, text, capsys):

@@ -65,6 +65,7 @@ def send(codec, delta, rng, state=None):
     return decode_update(codec, over_the_wire(encoded), delta), state
 
 
+@pytest.mark.sample(2)
 @every_codec
 def test_a_message_is_small_on_the_wire(name, rng):
     delta = update(rng.normal(size=50_000))

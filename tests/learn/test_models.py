@@ -103,6 +103,7 @@ def test_resnet8_has_eight_layers_and_no_running_statistics() -> None:
     assert len(layers) == 8 and not any("running" in entry.name for entry in spec)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("model", "shape"),
     [

@@ -120,6 +120,7 @@ def test_each_use_of_a_group_call_gets_its_own_answers():
     assert rc.run_sync(app, engine="sim").last("uses") == 6
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("uses_mean", [False, True])
 @pytest.mark.parametrize(
     ("module", "role", "base"),

@@ -61,6 +61,7 @@ def test_allreduce_averages_running_statistics_as_a_serial_loop_does():
     assert history.final["w"] == pytest.approx(1 - 0.9**20) and history.final["count"] == 40
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize(
     ("builder", "options"),
     [
@@ -119,6 +120,7 @@ class Constants(Centred):
         return Gradient(rc.Tensors({**found.values, "base": params["base"]}), len(data), 1.0)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [allreduce, dedloc, rna, fedsgd, ps, dpsgd], ids=lambda each: each.__name__)
 def test_entries_without_new_values_and_frozen_ones_stay_as_they_are(builder):
     final = rc.run_sync(builder.app(Constants(), [DATA] * 6, test=DATA, rounds=3, lr=0.1), engine="sim", seed=1).final

@@ -96,6 +96,7 @@ def test_settings_that_cannot_be() -> None:
         FedAdagrad(tau=0)
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("kind", [FedAdagrad, FedAdam, FedYogi, FedAvgM])
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
 @pytest.mark.parametrize("is_state_narrow", [False, True], ids=["new", "state of an older checkpoint"])

@@ -111,6 +111,7 @@ def serial_top_k(x, changes, fractions, transform="identity", accumulate="none",
     return x
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "options",
     [
@@ -149,7 +150,7 @@ def test_choco_equals_the_paper_and_keeps_the_mean(warm_start, rng):
         np.testing.assert_allclose(graph.vectors.mean(0), mean, atol=1e-12)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("lost", [{0: (3, 4)}, {3: (3, 4)}, {3: (3, 4), 4: (4, 3)}, {3: (3, 4), 5: (3, 4)}], ids=str)
 def test_choco_repairs_a_lost_message(lost, rng):
     graph, whole = Graph(Choco(0.25), model(rng.normal(size=SIZE))), 0

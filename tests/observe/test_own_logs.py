@@ -44,6 +44,7 @@ CASES = {
 }
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("case", CASES)
 def test_the_summary_has_the_last_value(case, tmp_path):
     lines, loss, last_round = CASES[case]

@@ -72,6 +72,7 @@ def test_a_stop_among_repeated_rounds_drops_the_abandoned_ones(tmp_path):
     assert count_work(resumed) == count_work(whole)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("repeated", [1, 2])
 def test_a_stop_drops_the_abandoned_rounds_of_clients_that_have_not_trained_again(repeated, tmp_path):
     Flaky, seen, stop = make_flaky_coordinator(repeated)
@@ -158,6 +159,7 @@ def test_a_restart_drops_no_rounds_of_a_worker_that_does_not_redo_them():
     assert failed and history.curve("loss") == [(round, 1 / round) for round in range(1, 9)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("snapshot_every", "repeated"), [(6, 1), (4, 2), (100, 3)])
 def test_a_stop_drops_the_abandoned_rounds_of_a_second_phase(snapshot_every, repeated, tmp_path):
     plan = [(phase, round) for phase in ("warm-up", "main") for round in range(1, 6)]
@@ -214,6 +216,7 @@ def test_the_restart_of_one_start_call_keeps_the_metrics_of_another():
     assert history.curve("attempt") == [(1, 1)]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("builder", "options", "failing"),
     [
@@ -243,6 +246,7 @@ def test_resuming_a_failed_round_counts_each_sample_once(builder, options, faili
     assert resumed.resumed_round and resumed.records()[-1]["samples"] == undisturbed.records()[-1]["samples"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("has_test_data", [True, False])
 def test_a_stop_before_the_first_repeated_round_drops_all_abandoned_ones(has_test_data, tmp_path):
     seen, stop = [], threading.Event()
@@ -274,6 +278,7 @@ def test_a_stop_before_the_first_repeated_round_drops_all_abandoned_ones(has_tes
     assert resumed.records()[-1]["samples"] == whole.records()[-1]["samples"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("rounds_left", [0, 1])
 def test_a_budget_that_ends_the_repeated_rounds_leaves_the_scores_of_the_final_model(rounds_left):
     def run(failing):

@@ -36,6 +36,7 @@ def uneven(request):
     return history
 
 
+@pytest.mark.sample(2)
 def test_a_curve_over_time_has_the_newest_score_of_each_peer(uneven):
     rows = [row for row in uneven.records() if "accuracy" in row]
     common = min({row["role"]: row["round"] for row in rows}.values())

@@ -223,6 +223,7 @@ def test_fractional_steps_stay_apart(tmp_path):
     assert second_ms - first_ms == 250
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("listens", [True, False], ids=["silent", "closed"])
 def test_a_dead_mlflow_server_does_not_stall_a_run(listens, monkeypatch, caplog):
     monkeypatch.setattr("rolecall.observe.tracker_clients._SERVER_PATIENCE_S", 0.2)

@@ -42,6 +42,7 @@ def watch(run_dir):
     return run
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("budget", ["", ", epsilon=6"])
 def test_views_have_the_later_numbers_of_repeated_rounds(budget, tmp_path, monkeypatch, caplog):
     mlflow = pytest.importorskip("mlflow")
@@ -87,6 +88,7 @@ def test_the_dashboard_shows_the_range_of_a_roles_values_in_one_round(tmp_path):
     assert max(curve.y) < max(logged) == max(high for high in curve.high if high is not None)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("builder", "options"),
     [

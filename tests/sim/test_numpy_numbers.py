@@ -41,6 +41,7 @@ def run(latency_s=2**-14, offset_s=0.5, for_s=0.25, seed=1):
     return rc.simulate(main, seed=seed)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("name", "value"),
     [

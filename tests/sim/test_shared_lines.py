@@ -169,6 +169,7 @@ def measure_sending(source: str, sink: str, size_bytes: int, sinks: int = 1, **s
     return rc.run_sync(app, engine="sim").metrics[-1].values["took_s"]
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", [name for name in NETWORKS if name != "direct"])
 def test_profile_delivers_the_rates_of_the_manual(name: str) -> None:
     table = MANUAL.read_text().split("from a server on `lan`")[1]

@@ -22,6 +22,7 @@ class Flaky(LogisticRegression):
         return super().train(*args, **options)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [fedavg, fedasync])
 def test_folder_of_the_failing_code_changes_neither_digest_nor_model(builder, caplog):
     async def main():

@@ -121,6 +121,7 @@ def test_an_error_in_training_is_tolerated_unless_the_simulation_is_strict():
         finish(fedavg.app(Buggy, "digits", clients=4, rounds=2), strict=True)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("seed", range(3))
 def test_faults_are_no_errors_of_a_strict_simulation(seed):
     def run(strict):

@@ -104,6 +104,7 @@ def test_any_dtypes_and_parts_are_averaged_as_one_process_would_among_some_membe
         assert found == mean.replace(mixed_model(number).only("frozen")).digest()
 
 
+@pytest.mark.sample(5)
 @pytest.mark.simulation(seeds=SEEDS)
 async def test_survivors_agree_whenever_a_node_crashes(sim_seed):
     rng = np.random.default_rng(sim_seed)
@@ -211,6 +212,7 @@ class Uneven(Member):
         return {who: int(who.home[4:]) ** 2 for who in requests}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("crash_s", [None, 0.03, 0.06, 0.09])
 def test_large_unequal_parts_give_the_same_mean_in_several_pieces(crash_s):
     async def main():

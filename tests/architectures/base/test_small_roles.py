@@ -251,6 +251,7 @@ def test_it_holds_the_newest_report_of_each_and_does_not_keep_the_run_going() ->
     assert not [m for m in history.metrics if "stalled" in m.values]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=2)
 async def test_a_monitor_says_who_does_not_answer_and_who_has_stood_still_for_long(sim_seed: int) -> None:
     app = watched(Trainer, every_s=0.2, stall_s=2.0, timeout_s=0.3)

@@ -28,6 +28,7 @@ def crash(app, node, round, for_s=None):
     return rc.simulate(main, seed=1, threads="inline")
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("round", [4, 10, 24])
 def test_workers_keep_their_models_when_the_center_restarts(round):
     history = crash(build(rounds=30, tau=10), "center", round)

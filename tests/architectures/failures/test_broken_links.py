@@ -77,6 +77,7 @@ def list_values(history, name, node=None):
     return [m.values[name] for m in history.metrics if name in m.values and node in (None, m.role.home)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("deadline_s", [None, 2.0])
 @pytest.mark.parametrize(("cuts", "out"), [([(2, 3)], 3), ([(1, 2)], 2), ([(1, 4)], 4), ([(2, 3), (2, 4)], 2)])
 def test_the_others_agree_on_a_mean_without_one_end_of_a_broken_link(cuts, out, deadline_s):
@@ -96,6 +97,7 @@ def test_a_leader_with_two_broken_links_is_excluded_in_place_of_their_other_ends
     assert f"the links from node1 to node{ends[0]}, node{ends[1]} are broken" in list_values(history, "why", "node1")[0]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("architecture", "options", "hub", "ends"),
     [(prsgd, {}, 1, (2, 3, 4)), (prsgd, {}, 2, (3, 4, 5)), (dedloc, {"target_batch_size": 40}, 1, (2, 3, 4))],
@@ -119,6 +121,7 @@ def test_a_member_fails_and_names_its_links_if_nobody_that_it_reaches_can_lead()
     assert "the links from node4 to node3, node5 are broken" in history.failures[0].why
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("link", [(1, 2), (2, 1)])
 def test_a_link_that_is_silent_in_one_direction_is_lost_after_a_long_timeout(link):
     history = run(make_peers(dpsgd), [link], both=False, heartbeat_timeout_s=200)
@@ -159,6 +162,7 @@ def test_a_deadline_that_waits_for_transfers_starts_when_the_message_has_arrived
     assert list_values(history, "took_s") == pytest.approx([transfer_s, transfer_s + 3], abs=1.2)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("network", "target"), [("4g", 2048), ("satellite", 512)])
 def test_equal_dedloc_workers_contribute_about_equally(network, target):
     data = [ArrayDataset(np.eye(32, 4, dtype=np.float32), np.arange(32) % 2, 2)] * 4

@@ -46,7 +46,7 @@ def logged(history, name):
     return [(one.role.home, one.values["round"], one.values[name]) for one in history.metrics if name in one.values]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", AVERAGING)
 def test_a_peer_that_is_always_late_ends_with_the_model_of_the_group_and_soon_after_it(name):
     history = run(build(name, {"node1": 5.0}, deadline_s=0.5))
@@ -109,6 +109,7 @@ def with_nan(samples):
     return data
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("module", "options"), [(selsync, {}), (dedloc, {"target_batch_size": 16}), (rna, {})])
 def test_a_bad_batch_is_skipped(module, options):
     history = run(module.app(MODEL, with_nan(5), devices=1, **OPTIONS | options))

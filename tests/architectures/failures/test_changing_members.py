@@ -99,6 +99,7 @@ def test_answer_of_a_selector_that_cannot_be_followed_is_reported(answer, text, 
     assert caplog.text.count(text) == 1
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("saved", [1, 30])
 def test_ps_is_synchronous_after_a_resume_without_sampling(saved, tmp_path):
     before = rc.run_sync(build(ps, rounds=saved, fraction=0.5, lr=0.001), engine="sim", checkpoints=tmp_path).final

@@ -40,6 +40,7 @@ def joining(node, round):
     return control
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("builder", "options"), [(dpsgd, {}), (prsgd, {"local_steps": 1})])
 def test_last_checkpoint_is_saved_after_a_peer_has_joined(builder, options, tmp_path):
     app = with_later(build(builder, clients=4, rounds=30, test_every=1, **options), "node4")
@@ -136,6 +137,7 @@ class LateReturner(allreduce.AllReduceWorker):
             self.state.round, self.state.params = 2, self.early
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", ["ring", "tree"])
 def test_allreduce_workers_that_are_behind_in_a_checkpoint_download_the_model(kind, tmp_path):
     def run(rounds, trainer=None, **options):

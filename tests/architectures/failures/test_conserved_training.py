@@ -39,6 +39,7 @@ def test_the_sums_of_feddyn_agree_after_a_late_confirmation(fault, caplog):
     assert "missed a confirmation" in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("secure", "policy"), [("secagg", None), ("secagg", "rerun"), (None, None)])
 def test_a_peer_that_skips_ahead_with_its_initial_model_warns(secure, policy, caplog):
     options = {"rounds": 14, "devices": [1], "deadline_s": 3.0, "secure": secure}
@@ -46,6 +47,7 @@ def test_a_peer_that_skips_ahead_with_its_initial_model_warns(secure, policy, ca
     assert ("with its initial model" in caplog.text) == (secure is not None and policy is None)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("name", ["allreduce", "wagma", "rna", "dedloc", "moshpit", "gossip_pga", "selsync", "ps"])
 def test_a_mask_of_the_smallest_float_does_not_overflow(name):
     net = nn.Linear(1, 1)

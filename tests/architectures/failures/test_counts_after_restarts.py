@@ -41,6 +41,7 @@ def resume_without(app, node, directory):
     return rc.run_sync(structs.replace(app, nodes=nodes), engine="sim", checkpoints=directory, resume="last")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [fedavg, fedsgd])
 def test_rule_trims_both_attackers_after_a_restart_or_resume_without_a_client(builder, tmp_path):
     app, loss = build_attacked(builder, rounds=8), (4, "client10", 0, None)
@@ -87,6 +88,7 @@ def test_peers_forget_the_neighbours_of_another_topology(tmp_path):
     assert run("a", TrimmedMean(0.2)).distance(run("b", TrimmedMean(0.01))) < 1e-6
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("options", "server"),
     [

@@ -37,6 +37,7 @@ def test_ifca_misses_its_quorum_if_failures_leave_no_cluster_enough_updates():
     assert last < first
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("clients", "clusters"), [(5, 2), (3, 1)])
 def test_ifca_skips_the_rounds_in_which_a_client_that_the_rule_needs_is_away(clients, clusters):
     options = {"rule": Median(), "clusters": clusters, "quorum": 0, "rounds": 12, "devices": "edge"}

@@ -64,6 +64,7 @@ def test_easgd_finishes_with_one_worker():
     assert len(history.failures) == 3 and history.states["node3/worker"].round == 8
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("bipartite", [False, True])
 @pytest.mark.parametrize("stage", ["on_server", "on_result"])
 def test_adpsgd_fails_if_no_node_can_merge(stage, bipartite):
@@ -224,6 +225,7 @@ class Still(adpsgd.ExchangeAggregator):
 NO_EDGES = {f"node{number}": [] for number in range(1, 5)}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("module", "options"),
     [

@@ -91,7 +91,7 @@ def left_out(history: rc.History) -> list[tuple[int, str]]:
     return [(m.values["round"], m.values["left_out"]) for m in history.metrics if "left_out" in m.values]  # type: ignore[misc]
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("name", BUILDS)
 def test_a_client_that_fails_is_left_out_of_the_round(name: str, how: str, net: Any, shards: Any) -> None:
@@ -343,6 +343,7 @@ def on_edge(net: Any, shards: Any) -> rc.App:
     return structs.replace(app, nodes={name: rc.NodeSpec(device="sensor") for name in app.nodes})
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=2)
 async def test_a_run_goes_on_without_the_node_of_a_client(sim_seed: int, net: Any, shards: Any) -> None:
     async with rc.simulation(on_edge(net, shards), seed=sim_seed) as sim:

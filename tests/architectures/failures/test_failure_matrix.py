@@ -50,7 +50,7 @@ def list_cells():
                     yield make_cell(name, fault, seed, id=f"{family}-{name}-{fault.replace(' ', '_')}-{seed}")
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(6)
 @pytest.mark.shard_by("name", "seed")
 @pytest.mark.parametrize(("name", "fault", "seed"), list(list_cells()))
 def test_a_run_recovers(name, fault, seed):

@@ -40,6 +40,7 @@ def test_stop_during_the_coordinators_restart_keeps_the_last_consistent_checkpoi
     assert "server/coordinator has failed, and has not been restored" in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("round", "options"), [(21, {}), (30, {"deadline_s": 5, "upload": "fp16"})])
 def test_easgd_center_mixes_with_workers_that_restart_before_the_last_step(round, options):
     app = build(easgd, rounds=40, tau=20, lr=0.01, test_every=1, **options)

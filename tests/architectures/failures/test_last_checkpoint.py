@@ -60,6 +60,7 @@ def list_test_times(history):
     return [time_s for time_s, _ in history.curve("accuracy", over="time_s")]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("builder", "node"), [(fedavg, "server"), (allreduce, "node1"), (dpsgd, "node1")])
 def test_a_crash_after_the_last_round(builder, node, crash):
     app = rc.with_policy(build(builder), "continue" if builder is dpsgd else "rerun")
@@ -121,6 +122,7 @@ def test_a_coordinator_with_a_loop_of_its_own_is_counted_by_its_safe_points(cras
     assert read_checkpoint(crash(app)[2] / "best-checkpoint.safetensors").round == 4
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("is_testing", [True, False])
 @pytest.mark.parametrize("resume", ["failed", "last"])
 def test_a_failure_says_which_checkpoint_continues_exactly(resume, is_testing, tmp_path, caplog):

@@ -226,6 +226,7 @@ def test_publishers_do_not_wait_for_a_subscription_that_a_moved_role_has_left():
     assert history.last("clients") == 3
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("number", [np.float64, np.float32])
 def test_role_moves_after_a_sleep_of_a_numpy_number(number):
     async def disturb(sim):

@@ -64,6 +64,7 @@ def test_restarted_adpsgd_node_averages_with_nobody_before_it_has_caught_up():
     assert max(differences) < 10  # it was away for more rounds than that
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("policy", ["rerun", "continue"])
 @pytest.mark.parametrize("builder", [dpsgd, adpsgd])
 def test_peer_whose_neighbours_were_away_too_catches_up(builder, policy):
@@ -71,6 +72,7 @@ def test_peer_whose_neighbours_were_away_too_catches_up(builder, policy):
     assert crash(builder, sorted(away), policy=policy) == away
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("policy", ["rerun", "continue"])
 @pytest.mark.parametrize(("builder", "options"), [(prsgd, {}), (cosgd, {"tau": 1, "topology": "ring"})])
 def test_momentum_from_before_a_long_absence_does_not_move_a_converged_model(builder, options, policy):
@@ -83,6 +85,7 @@ def test_momentum_from_before_a_long_absence_does_not_move_a_converged_model(bui
     assert max(loss for round, loss in history.curve("loss", role="node2/worker") if round > 80) < 0.01
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("policy", ["rerun", "continue"])
 def test_restarted_wagma_worker_contributes_no_old_model(policy):
     options = {"devices": [0.25], "network": "lte", "lr": 1.0, "rounds": 50, "tau": 50, "seed": 1}
@@ -99,6 +102,7 @@ def test_easgd_center_waits_while_all_workers_are_away():
     assert history.final.flat == pytest.approx([10], abs=0.05)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [ps, ssp])
 def test_worker_that_returns_while_all_others_are_away_does_not_keep_its_old_clock(builder):
     sites, model = [*map(make_constant, (9, 0, 0))], TorchModel(torch.nn.Linear(1, 1, bias=False), loss="mse")

@@ -43,6 +43,7 @@ def run_and_lose(module, node, hard=3, **options):
     return rc.simulate(main, seed=1)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("module", [fedavg, ditto, fedbuff, hfl])
 def test_a_best_round_that_lacks_a_lost_client_gets_a_warning(module, caplog):
     history = run_and_lose(module, "device4" if module is hfl else "client4")

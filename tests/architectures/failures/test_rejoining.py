@@ -80,7 +80,7 @@ def sample(rows, columns):
     ]
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(("name", "fault"), sample(PEERS, FAULTS))
 def test_only_the_peer_that_was_away_catches_up_and_it_ends_with_the_others(name, fault):
     app = build_peers(name)
@@ -111,6 +111,7 @@ def test_neighbours_that_restart_together_from_different_rounds_do_not_wait_for_
     assert history.metrics[-1].time_s < ROUNDS + 4
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", ["dpsgd", "adpsgd", "prsgd"])
 def test_a_restarted_peer_with_an_objective_reports_its_earlier_work_before_it_trains_again(name):
     class Decay(Objective):
@@ -232,7 +233,7 @@ def check_against_serial_loop(history, rounds=ROUNDS):
     return [members[step] for step in range(rounds)]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("fault", "kind"), sample(STEP_FAULTS, KINDS))
 @pytest.mark.parametrize("seed", range(2 if SOAK else 1))
 def test_an_allreduce_that_reforms_equals_a_serial_loop(fault, kind, seed):

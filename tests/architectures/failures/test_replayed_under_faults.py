@@ -95,7 +95,7 @@ def assert_replayed(name: str, history: rc.History, *, without: str = "") -> Non
         np.testing.assert_allclose(vector, expected[node], rtol=1e-11, atol=1e-13, err_msg=node)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", WHAT)
 @pytest.mark.simulation(seeds=SEEDS)
 async def test_a_partition(sim_seed: int, name: str) -> None:
@@ -105,7 +105,7 @@ async def test_a_partition(sim_seed: int, name: str) -> None:
         assert_replayed(name, await sim.finished())
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", ["gossip", "adpsgd"])
 @pytest.mark.simulation(seeds=SEEDS)
 async def test_a_crash(sim_seed: int, name: str) -> None:

@@ -38,6 +38,7 @@ class Broken(Transform):
         return change
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [ps, asp, fedasync])
 def test_run_that_missed_its_quorum_resumes_once_the_client_is_repaired(builder, tmp_path):
     with pytest.raises(ApplicationFailed, match="not mounted"):

@@ -47,7 +47,7 @@ def killed_in_round_7(run: Path, left: Path) -> Callable[[Record], None]:
     return observe
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_run_that_was_killed_goes_on_to_the_same_end(name: str, tmp_path: Path) -> None:
     run, left = tmp_path / "run", tmp_path / "left"
@@ -120,7 +120,7 @@ class UnevenGossip(Uneven, gossip.GossipNode): ...
 class UnevenADPSGD(Uneven, adpsgd.ADPSGDWorker): ...
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("every", [None, 2])
 @pytest.mark.parametrize(("architecture", "worker"), [(gossip, UnevenGossip), (adpsgd, UnevenADPSGD)])
 def test_a_slow_node_holds_no_asynchronous_one_back_and_is_saved_after_these_have_ended(

@@ -23,6 +23,7 @@ def build(builder, **options):
     return builder.app(TorchModel(net, loss="mse"), sites, lr=0.02, test_every=1, seed=1, **options)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("builder", [fedavg, dpsgd])
 @pytest.mark.parametrize("stopping", [None, 2])
 @pytest.mark.parametrize(("before", "after"), [(None, 30), (1, None), (1, 30)])

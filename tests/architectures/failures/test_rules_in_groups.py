@@ -30,6 +30,7 @@ def build(builder, fixed, **options):
     return builder.app(LogisticRegression, "digits", transforms=[fixed], seed=1, **options)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("builder", "options"), [(fedavg, {}), (ifca, {"clusters": 1})])
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_trimming_keeps_its_tolerance_when_a_client_fails(builder, options, is_lost):
@@ -122,6 +123,7 @@ class FirstFive(etree.Cluster):
         return await self.usable(self.call_round(some, Learner.train, params, round), params, round)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "options"),
     [(dpsgd, {"topology": "complete", "trainer": NearestOnly}), (etree, {"clusters": (1,), "aggregator": FirstFive})],

@@ -52,6 +52,7 @@ def list_tests(history, node):
     return [(values["round"], values["accuracy"]) for values in found]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [gossip, edgegossip, adpsgd])
 def test_stopped_asynchronous_peers_save_their_final_model_and_all_tests(builder, tmp_path):
     def control(handle):
@@ -100,6 +101,7 @@ def test_stop_saves_asynchronous_peers_before_it_waits_for_a_slow_one(tmp_path):
     assert saved_at_tests[-1] == ("node4", True)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [gossip, adpsgd])
 def test_rounds_that_a_lost_peer_repeats_after_a_resume_are_recorded_once(builder, tmp_path):
     transforms = [fail_once(5)]
@@ -119,6 +121,7 @@ def test_repeated_step_of_allreduce_is_not_a_round_of_its_checkpoints(tmp_path):
         assert rc.run_sync(app, engine="sim", resume=file, checkpoints=tmp_path / name).resumed_round == round
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [moshpit, rna])
 def test_peer_that_returns_after_the_others_have_finished_tests_their_model_as_the_last(builder, caplog):
     app = rc.with_policy(build(builder, deadline_s=5, transforms=[fail_once(5)]), "rerun", backoff_s=5)
@@ -161,6 +164,7 @@ def crash_with_checkpoints(app, crashes, directory, monkeypatch, every, fault="c
     return rc.simulate(main, seed=1), saved
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("rounds", [(10, 10, 10), (10, 12, 14)])
 @pytest.mark.parametrize("builder", [dpsgd, moshpit, gossip])
 def test_checkpoints_continue_after_every_node_has_crashed(builder, rounds, tmp_path, monkeypatch, caplog):
@@ -171,6 +175,7 @@ def test_checkpoints_continue_after_every_node_has_crashed(builder, rounds, tmp_
     assert len(saved) >= 4 if builder is gossip else saved == [8, 16, 24, 32, 40]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [dpsgd, moshpit])
 def test_checkpoints_continue_without_a_lost_peer_which_catches_up_after_a_resume(builder, tmp_path, monkeypatch):
     app = rc.with_policy(build(builder, clients=4, rounds=10), "continue")
@@ -201,6 +206,7 @@ def test_run_without_any_checkpoint_keeps_the_model_of_an_earlier_run(tmp_path, 
     assert "the final model cannot be written" in caplog.text and "those of an earlier run" in caplog.text
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("builder", "node"), [(dpsgd, "node1"), (gossip, "node1"), (allreduce, "node1"), (easgd, "center")]
 )
@@ -243,6 +249,7 @@ def test_center_saves_no_rounds_that_no_worker_has_trained(tmp_path):
     assert rc.run_sync(app, engine="sim", resume=tmp_path).resumed_round == 4
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [dpsgd, wagma, rna])
 def test_peers_catch_up_in_a_resumed_run_without_further_rounds(builder, tmp_path, monkeypatch, caplog):
     app, crashes = rc.with_policy(build(builder, clients=4, rounds=12), "continue"), {"node1": 6, "node2": 6}
@@ -278,6 +285,7 @@ def test_lost_peer_that_cannot_catch_up_keeps_the_last_complete_checkpoint(tmp_p
     assert rc.run_sync(app, engine="sim", resume=tmp_path).resumed_round == 4
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("network", ["lan", "wan"])
 @pytest.mark.parametrize("lost", [(), ("node2", "node3")])
 def test_moshpit_peers_that_are_behind_do_not_hold_each_other_back(lost, network, tmp_path, monkeypatch):
@@ -313,6 +321,7 @@ def score(params):
     return LogisticRegression().evaluate(params, load("digits", "test")).accuracy
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("rounds", [60, 70])
 @pytest.mark.parametrize("builder", [gossip, adpsgd, edgegossip])
 def test_asynchronous_peer_that_was_lost_catches_up_after_a_resume(builder, rounds, tmp_path, monkeypatch):
@@ -324,6 +333,7 @@ def test_asynchronous_peer_that_was_lost_catches_up_after_a_resume(builder, roun
     assert score(resumed.final) > score(first.final) - 0.03
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [dedloc, rna])
 def test_peer_that_has_trained_alone_rejoins_the_group_after_a_resume(builder, tmp_path, monkeypatch):
     app = build(builder, rounds=12, deadline_s=1.0)

@@ -164,6 +164,7 @@ TREES = [
 ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("options", "for_s"), list(itertools.product(TREES, [None, 0.6])) if SOAK else [(TREES[1], 0.6), (TREES[2], 0.6)]
 )
@@ -265,6 +266,7 @@ STATEFUL = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", STATEFUL if SOAK else ["server optimizer", "codecs", "tree"])
 @pytest.mark.parametrize("delay_s", [0.002, 0.015, 0.03] if SOAK else [0.015])
 def test_a_restored_coordinator_counts_no_update_twice(name, delay_s):

@@ -52,6 +52,7 @@ def logged(history):
     )
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(  # fedrep refuses this model of one layer; test_personal.py resumes it
     "name",
     [pytest.param(name, marks=() if name in SAMPLE else pytest.mark.soak) for name in CATALOGUE if name != "fedrep"],
@@ -69,6 +70,7 @@ def test_resumed_architecture_logs_and_learns_the_same(name, run_and_resume):
         assert logged(resumed) == logged(whole)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("selector", [LossSelector, CyclicSelector])
 def test_resumed_selector_selects_the_same_clients(selector, run_and_resume):
     app = fedavg.app(MODEL, shares(6), rounds=5, fraction=0.34, selector=selector, seed=SEED)

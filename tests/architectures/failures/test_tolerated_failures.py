@@ -162,6 +162,7 @@ def test_skipped_rounds_use_up_no_patience() -> None:
     assert weights(rc.run_sync(app, engine="sim")) == [1, 1, 1, 1, 2, 3]
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("builder", [fedavg, fedbuff])
 @pytest.mark.parametrize("returns", [True, False])
 @pytest.mark.simulation

@@ -46,6 +46,7 @@ def test_hfl_with_quorum_zero_waits_for_its_devices():
     assert history.final.flat == pytest.approx([10], abs=0.5)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("builder", "options"),
     [(fedavg, {"secure": "secagg"}), (fedavg, {"rule": Krum(1)}), (ps, {"rule": Krum(1)})],
@@ -57,6 +58,7 @@ def test_first_client_that_returns_does_not_use_up_the_rounds(builder, options):
     assert sum("skipped" in each.values for each in history.metrics) < 10
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("builder", [gossip_pga, moshpit, epidemic, gossip, allreduce])
 def test_lone_survivor_waits_for_peers_that_are_restarted(builder):
     history = run_with_outages(build(builder, lr=0.1, rounds=30), {f"node{n}": (0.6, 4) for n in range(2, 7)})
@@ -104,6 +106,7 @@ def test_hub_that_has_lost_most_neighbours_keeps_mixing_with_the_others():
     assert "node1/worker" not in {each.values.get("left_out") for each in history.metrics}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "options", "outages"),
     [

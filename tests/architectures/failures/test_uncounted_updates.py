@@ -43,6 +43,7 @@ def test_ifca_returns_the_model_of_a_cluster_that_has_trained():
     assert rc.run_sync(app, engine="sim").final.flat == pytest.approx([-1] * 3, abs=1e-3)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("policy", ["resign", "rerun"])
 def test_ifca_excludes_a_client_that_has_restarted_since_it_chose(policy):
     sites, devices = make_sites([1, -1, 1, -1, 1]), [1, 1, 1, 1, 0.01]

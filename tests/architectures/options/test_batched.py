@@ -116,7 +116,7 @@ def saved_passes(app: Callable[[bool], rc.App]) -> float:
     return passes[0] / passes[1]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("architecture", [fedavg, fedprox, fednova, scaffold, etree, dpsgd])
 def test_architectures_learn_the_same_in_fewer_passes(architecture: Any) -> None:
     data = shares(*[50] * 12)
@@ -136,7 +136,7 @@ BROUGHT: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("name", BROUGHT)
 def test_what_users_bring_is_stacked(name: str, caplog: pytest.LogCaptureFixture) -> None:
     def app(batched: bool) -> rc.App:
@@ -190,6 +190,7 @@ def test_batches_are_not_padded_if_their_samples_affect_each_other(
     assert not caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("sizes", [(40, 40, 40, 40), (40, 40, 37, 21, 70)])
 def test_each_client_draws_its_own_augmentation(sizes: tuple[int, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rolecall.runtime.hosting.computing.GATHER_S", 0.2)  # on a busy machine, a client comes late

@@ -33,6 +33,7 @@ def build_with_odd_first_peer(builder, rounds=12, **options):
     return builder.app(make_net, data, seed=1, rounds=rounds, test_every=1, lr=0.05, **options)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [allreduce, dpsgd, prsgd])
 def test_the_mean_of_a_main_metric_that_early_stopping_monitors_chooses_the_round(builder, tmp_path):
     options = {"early_stopping": 8, "main_metric": "client_loss"}
@@ -44,6 +45,7 @@ def test_the_mean_of_a_main_metric_that_early_stopping_monitors_chooses_the_roun
     assert (resumed.best_round, resumed.best) == (whole.best_round, whole.best)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_added", [True, False])
 def test_the_best_round_survives_a_resume_that_adds_or_removes_early_stopping(is_added, tmp_path):
     def build(rounds, stops):
@@ -65,6 +67,7 @@ def test_a_main_metric_that_early_stopping_does_not_monitor_chooses_the_round():
     assert history.best_round == find_lowest(history.curve("client_loss", role="node1/*"))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [gossip, adpsgd])
 @pytest.mark.parametrize("speed", [1, 0.001])
 def test_a_peer_that_delays_early_stopping_is_named(builder, speed, caplog):
@@ -97,6 +100,7 @@ def test_a_role_may_have_its_own_helper_for_early_stopping():
     assert rc.run_sync(app, engine="sim").curve("loss") == [(1, 0.5)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("named", [{}, {"main_metric": "val_loss"}])
 def test_the_mean_of_a_metric_that_the_peers_log_themselves_chooses_the_round(named):
     class Validating(dpsgd.DPSGDNode):

@@ -260,6 +260,7 @@ def list_refused(name, options, **roles):
     return refused
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_every_option_has_a_case(name):
     architecture = DECLARED[name]
@@ -269,7 +270,7 @@ def test_every_option_has_a_case(name):
     assert {*families.CHANGED.get(name, ()), *families.FIXED.get(name, ())} <= architecture.keywords.keys()
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(21)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_every_option_takes_effect(name):
     options = list_options(name)
@@ -302,6 +303,7 @@ def test_a_server_that_reads_more_than_updates_refuses_protection(name):
     assert {"privacy", "secure"} <= DECLARED[name].refusals.keys()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_misspelt_keyword_gets_a_suggestion(name):
     for option in (option for option in DECLARED[name].keywords if len(option) > 3):
@@ -310,7 +312,7 @@ def test_a_misspelt_keyword_gets_a_suggestion(name):
             build(name, **{misspelt: 1})
 
 
-@pytest.mark.sample(14)
+@pytest.mark.sample(70)
 @pytest.mark.parametrize("kind", ROLE_KINDS)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_role_is_used_or_refused(name, kind):
@@ -381,7 +383,7 @@ def classes_of(roles):
     return [each for spec in specs for each in (spec.class_, *spec.extensions)]
 
 
-@pytest.mark.sample(9)
+@pytest.mark.sample(27)
 @pytest.mark.parametrize(
     ("name", "roles", "options", "refused"),
     ROLES,
@@ -506,6 +508,7 @@ def list_invalid_values(name, option):
     return [*values, *(["nonsense"] if declared.choices else []), *INVALID.get(option, ())]
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_value_out_of_range_is_refused_by_the_builder(name):
     for option in list_options(name):
@@ -514,7 +517,7 @@ def test_a_value_out_of_range_is_refused_by_the_builder(name):
                 build(name, **{option: value})
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(30)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_value_out_of_range_is_refused_through_set_before_anything_is_trained(name):
     app, records = build(name), []
@@ -573,7 +576,7 @@ def batch_sizes(app, overrides=()):
     return Counts.sizes - {1, 2}  # a model is tried on a sample or two before it trains
 
 
-@pytest.mark.sample(9)
+@pytest.mark.sample(36)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_the_batch_size_is_the_one_given_or_else_the_loaders(name):
     count = {"clients": 2, "rounds": 1, "test": TEST} | families.NEEDS.get((name, "loader"), {})

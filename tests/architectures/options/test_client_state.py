@@ -63,6 +63,7 @@ def test_feddyn_reaches_the_optimum_after_a_loss(restart, options):
     assert [found["weight"].item(), found["bias"].item()] == pytest.approx(best.tolist(), abs=0.01)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("builder", "options", "policy", "warnings"),
     [
@@ -79,6 +80,7 @@ def test_a_client_that_returns_without_its_state_warns_once(builder, options, po
     assert sum('on_failure="rerun"' in each.message for each in caplog.records) == warnings
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("options", "hint"),
     [
@@ -126,6 +128,7 @@ class FillsLater(Objective):
             assert list(context.state["means"]) == ["a"] and not context.state["sums"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [fedavg, fedsgd, feddyn])
 def test_empty_containers_stay_in_the_state(builder, tmp_path):
     rc.run_sync(build(builder, objective=FillsLater(), rounds=1), engine="sim", checkpoints=tmp_path)

@@ -22,6 +22,7 @@ class Times(Transform):
         return change * self.factor
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("builder", [dpsgd, gossip, adpsgd, epidemic, cosgd, easgd])
 def test_peers_that_ignore_each_other_get_no_rounding_errors(builder):
     options = {"lr": 0.0, "transforms": [Times(0.0)]} | ({"tau": 1} if builder in (cosgd, easgd) else {})
@@ -53,6 +54,7 @@ class ByRound(Transform):
         return self.plan[context.round].on_client(change, context)
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("names", [["site0", "site1", "site2"], ["alice", "bob", "carol"]])
 @pytest.mark.parametrize("wrap", [lambda each: From(1, each), lambda each: From(1, [From(1, each)]), ByRound])
 def test_an_attack_inside_a_transform_has_the_same_clients(wrap, names):

@@ -73,6 +73,7 @@ def test_invalid_options_are_refused_by_the_builder(options, message):
         etree.app(MLP, "digits", **options)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_the_model_is_tested_every_so_many_rounds_and_after_the_last(name):
     app = BUILDERS[name](MLP, "digits", rounds=3, test_every=2, early_stopping=5)

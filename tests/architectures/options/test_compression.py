@@ -76,7 +76,7 @@ def normed():
     return nn.Sequential(*layers).double()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("architecture", [fedavg, fedprox, fednova, scaffold, qfedavg, fedsgd, hfl, etree])
 def test_codecs_that_lose_nothing_change_nothing(architecture):
     def final(**codecs):

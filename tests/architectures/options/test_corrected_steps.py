@@ -85,6 +85,7 @@ def test_fedprox_equals_a_serial_loop_after_a_failed_step(failure):
         torch.testing.assert_close(value, (2 * first.state_dict()[name] + second.state_dict()[name]) / 3)
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("failure", ["closure", "retried"])
 @pytest.mark.parametrize("builder", [scaffold, feddyn, fednova, ditto])
 def test_a_failed_step_that_is_made_again_changes_nothing(builder, failure):
@@ -106,6 +107,7 @@ def test_fednova_counts_no_steps_for_a_client_that_has_made_none():
     torch.testing.assert_close(moved, torch.full((2,), mean_steps * mean_step))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_feddyn_leaves_a_layer_that_all_clients_have_frozen(dtype):
     class FreezeLater(Objective):
@@ -139,6 +141,7 @@ def step_by_closure(make, net, loader, context):
         optimizer.step(closure)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("is_own_loop", [False, True])
 @pytest.mark.parametrize("builder", [fedprox, feddyn, ditto, moon, fedavg, scaffold, fedrep])
 def test_an_optimizer_that_would_maximize_a_term_gets_a_warning(builder, is_own_loop, caplog):
@@ -148,6 +151,7 @@ def test_an_optimizer_that_would_maximize_a_term_gets_a_warning(builder, is_own_
     assert caplog.text.count("maximize=True") == (builder in (fedprox, feddyn, ditto, moon))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [scaffold, fedprox])
 def test_scaffold_warns_of_lbfgs(builder, caplog):
     run(builder, TorchModel(make_net(), train=partial(step_by_closure, torch.optim.LBFGS)), 2)

@@ -53,6 +53,7 @@ def count_samples(history):
     return sum(metric.values.get("trained", 0) for metric in history.metrics)
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("builder", [fedavg, fedbuff, ditto, fedrep, dpsgd, gossip])
 @pytest.mark.parametrize(("drop_last", "accumulate"), [(False, 1), (True, 1), (True, 2)])
 def test_epochs_count_the_samples_that_are_read(builder, drop_last, accumulate):
@@ -67,6 +68,7 @@ def test_personal_epochs_count_under_a_secure_sum(builder):
     assert count_samples(history) == sum(SEEN) > 2 * 180
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("builder", [fedavg, dpsgd, ps, allreduce])
 def test_accumulated_batches_take_virtual_time(builder):
     def measure(accumulate):
@@ -94,6 +96,7 @@ def test_edgegossip_trains_for_one_epoch_with_accumulated_batches():
     assert {metric.values["trained"] for metric in history.metrics if "trained" in metric.values} == {32, 64}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [ditto, fedrep])
 def test_comparison_tests_the_finished_round_of_a_secure_sum(builder):
     def compare(**budget):

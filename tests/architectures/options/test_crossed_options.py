@@ -120,6 +120,7 @@ def make_lightning(*, scales_rate=False):
     return TrainsItsHead
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [fedavg, fedsgd, allreduce, selsync])
 def test_clip_norm_covers_the_parameters_of_lightnings_optimizer(builder, caplog):
     model = TorchModel(make_lightning(), clip_norm=0.01, seed=1)
@@ -128,6 +129,7 @@ def test_clip_norm_covers_the_parameters_of_lightnings_optimizer(builder, caplog
     assert "changes its optimizer" not in caplog.text
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [fedavg, fedsgd, allreduce, selsync])
 def test_a_hook_that_sets_the_rate_warns_where_gradients_are_exchanged(builder, caplog):
     run(builder, TorchModel(make_lightning(scales_rate=True)))

@@ -77,7 +77,7 @@ def last_rounds(history):
     return {metric.role: metric.values["round"] for metric in history.metrics if "f1" in metric.values}
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("name", IN_STEP)
 def test_a_run_ends_with_the_model_of_the_round_in_which_the_patience_ran_out(name):
     history = rc.run_sync(build(name), engine="sim", verify_messages=True)
@@ -89,6 +89,7 @@ def test_a_run_ends_with_the_model_of_the_round_in_which_the_patience_ran_out(na
         assert history.digest == rc.run_sync(build(name, EarlyStopping(99), rounds=7), engine="sim").digest
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_asynchronous_nodes_all_stop_soon(name):
     history = rc.run_sync(build(name, EarlyStopping(3, min_delta=1.0)), engine="sim", verify_messages=True)
@@ -107,7 +108,7 @@ def test_an_int_is_the_patience_of_the_test_metric():
     assert len(curve) < 50 and curve.index(max(curve)) == len(curve) - 3
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", IN_STEP if SOAK else ["fedavg", "scaffold", "dpsgd", "allreduce"])
 def test_the_count_survives_checkpoints(name, tmp_path):
     def run(*overrides, **options):
@@ -130,6 +131,7 @@ def test_an_asynchronous_run_that_has_stopped_stays_stopped(name, tmp_path):
         assert again.states[role].round == round
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("first_rounds", [2, 4])
 @pytest.mark.parametrize("module", [fedavg, dpsgd])
 def test_the_extra_test_of_a_last_round_does_not_count_in_an_extended_run(module, first_rounds, tmp_path):
@@ -200,7 +202,7 @@ def test_the_judge_may_move():
     assert set(last_rounds(rc.simulate(main)).values()) == {7}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", [*IN_STEP, *ASYNCHRONOUS])
 def test_a_metric_that_is_not_logged_is_an_error(name):
     with pytest.raises(ApplicationFailed, match=r"the metric 'val_loss' was not logged in round .*client_loss, .*f1"):

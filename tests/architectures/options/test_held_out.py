@@ -30,7 +30,7 @@ def run(name, data, **options):
     return rc.run_sync(BUILDERS[name](MODEL, data, rounds=2, **count, **options), engine="sim", seed=1)
 
 
-@pytest.mark.sample(8)
+@pytest.mark.sample(40)
 @pytest.mark.parametrize("data", [SITES, read, "whole"], ids=["list", "function", "whole"])
 @pytest.mark.parametrize("name", [name for name in BUILDERS if name not in (*PEERS, *PERSONAL)])
 def test_clients_validate_beside_the_test_of_the_server(name, data):
@@ -42,7 +42,7 @@ def test_clients_validate_beside_the_test_of_the_server(name, data):
     assert history.last("test_failures") == 0
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("test", [None, TEST], ids=["alone", "beside a test"])
 @pytest.mark.parametrize("name", PEERS)
 def test_each_peer_tests_its_own_model_on_what_it_holds_out(name, test):
@@ -87,6 +87,7 @@ class Hangs(LocalTester):
         await anyio.sleep_forever()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "role", "trainer"), [(hfl, "device1/trainer", GradientTrainer), (etree, "node1/leaf", Trainer)]
 )

@@ -30,6 +30,7 @@ def test_a_head_that_diverges_under_a_sound_body_is_reported(caplog):
     assert "round 1: 'local.2.weight' is not finite" in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "options"), [(fedavg, {}), (diloco, {"local_steps": 8}), (fedbuff, {"buffer_size": 2})]
 )

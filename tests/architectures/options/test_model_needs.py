@@ -44,6 +44,7 @@ def run(builder, model=make_model, **options):
     return rc.run_sync(builder.app(model, DATA, clients=4, rounds=4, test=DATA, **options), engine="sim", seed=1)
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("name", sorted({demo.module for demo in CATALOGUE.values()}))
 def test_every_builder_runs_or_refuses_with_advice_that_works(name):
     builder = import_module(f"rolecall.architectures.{name}")

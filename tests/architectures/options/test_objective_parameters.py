@@ -132,6 +132,7 @@ def ramp(end):
     return lambda round: end * round
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "make",
     [

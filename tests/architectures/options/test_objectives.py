@@ -119,6 +119,7 @@ def test_moon_equals_its_reference():
     assert_equal(run(build(fedavg, fraction=0.5, objective=objective, **SETTINGS)).final, expected)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("options", "atol"),
     [({}, 1e-12), ({"model": TorchModel(small_net(), train=own_loop)}, 1e-12), ({"secure": SecureSum()}, 1e-3)],
@@ -139,6 +140,7 @@ def test_feddyn_counts_only_the_clients_that_reply():
     assert_equal(run(build(feddyn, fraction=1.0, alpha=0.2, objective=Failing(), **SETTINGS)).final, expected)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("builder", "objective"), [(moon, None), (feddyn, None), (fedsgd, Decay())])
 def test_state_is_checkpointed(builder, objective, tmp_path):
     options = {"fraction": 0.5, "objective": objective, "seed": 1}
@@ -297,6 +299,7 @@ class HeadFirst(nn.Module):
         return self.finish(self.fc(features), features)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "options", [{}, {"wrap": nn.utils.parametrizations.weight_norm}, {"finish": lambda scores, _: scores.relu_()}]
 )
@@ -366,6 +369,7 @@ def loop_without_mode(net, loader, context):
         optimizer.step()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("layer", ["1", ""], ids=["layer", "whole module"])
 @pytest.mark.parametrize(("builder", "train"), [(fedavg, None), (fedavg, loop_without_mode), (fedsgd, None)])
 def test_on_start_can_keep_a_layer_in_evaluation_mode(builder, train, layer):
@@ -380,6 +384,7 @@ class KeepsModels(Objective):
         context.keep_model("changes", net)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [moon, feddyn])
 def test_common_keys_of_the_state_are_left_to_the_user(builder):
     assert run(build(builder, objective=KeepsModels(), seed=1)).final == run(build(builder, seed=1)).final

@@ -35,6 +35,7 @@ class LimitChange(Objective):
         net.weight.data = start + (net.weight.data - start).clamp(-0.3, 0.3)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("objective", [Recompute(), LimitChange()])
 def test_feddyn_reaches_the_optimum_beside_an_objective_that_replaces_gradients_or_weights(objective):
     torch.manual_seed(0)

@@ -34,6 +34,7 @@ def make_net(wrap=lambda layer: layer):
     return nn.Sequential(wrap(nn.Linear(6, 6)), nn.Tanh(), nn.Linear(6, 3))
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("wrap", "source"), [*product(DERIVED, ["received", "stored"]), *product(DERIVED[:2], ["on_start"])]
 )
@@ -179,6 +180,7 @@ class Scaling(nn.Sequential):
         return super().forward(x.div_(4) if self.in_place else x / 4)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "options"), [(fedavg, {"objective": Distill()}), (fedsgd, {"objective": Distill()}), (moon, {})]
 )
@@ -237,6 +239,7 @@ class Saving(nn.Module):
         return checkpoint(self.top, self.body(x), use_reentrant=self.is_reentrant)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
 @pytest.mark.parametrize("builder", [moon, fedrep])
 def test_a_head_in_a_reentrant_checkpoint_is_not_mistaken(builder):
@@ -278,6 +281,7 @@ def test_an_objective_without_a_penalty_sees_the_targets():
     assert seen == [Y.sum().item()] * 3
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("wrap", [lambda layer: layer, lambda layer: torch.compile(layer, backend="eager")])
 def test_a_module_may_hold_an_unregistered_wrapper_of_itself(wrap):
     class Wrapper(nn.Module):
@@ -294,6 +298,7 @@ def score_outputs(net, loader, context):
     return {"loss": net(X).square().mean().item()}
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("builder", "model_options", "options"),
     [

@@ -129,6 +129,7 @@ def train_privately(net, loader, context):
             optimizer.step()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [fedavg, diloco, dpsgd, fedbuff])
 @pytest.mark.parametrize(
     ("length", "is_repeated"), [({"local_steps": 3}, False), ({"local_steps": 7}, True), ({"epochs": 3}, False)]

@@ -40,7 +40,7 @@ def final(app: rc.App, role: str = "worker") -> rc.Tensors:
     return next(states[who].params for who in sorted(states) if who.endswith(f"/{role}"))  # type: ignore[no-any-return]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("module", [gossip, dpsgd, adpsgd, wagma, ring_allreduce, butterfly_allreduce, tree_allreduce])
 @pytest.mark.parametrize("options", [{"optimizer": "adamw"}, {"momentum": 0.9, "weight_decay": 0.01}])
 def test_a_node_alone_trains_as_one_loop_does(module: ModuleType, options: dict[str, Any]) -> None:
@@ -76,6 +76,7 @@ def in_one_place(parts: list[ArrayDataset], steps: int) -> dict[str, Any]:
     return {name: value.detach().numpy() for name, value in module.state_dict().items()}
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("module", [fedsgd, hfl, ring_allreduce, butterfly_allreduce, tree_allreduce])
 def test_mean_gradients_go_through_the_optimizer(module: ModuleType) -> None:
     parts = [ArrayDataset(part.x[:3], part.y[:3], serial.CLASSES, held_out=part) for part in shares(3)]
@@ -86,6 +87,7 @@ def test_mean_gradients_go_through_the_optimizer(module: ModuleType) -> None:
         np.testing.assert_allclose(found[name], expected, rtol=1e-9, atol=1e-12, err_msg=name)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("module", [dpsgd, ring_allreduce, hfl])
 def test_the_digest_is_the_same_on_every_engine(module: ModuleType) -> None:
     app = module.app(model(optimizer="adamw"), shares(5), rounds=4, lr=LR, batch_size=4, seed=SEED)

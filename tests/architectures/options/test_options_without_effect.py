@@ -65,6 +65,7 @@ def test_every_accepted_wavelet_is_invertible() -> None:
         assert np.allclose(transform.inverse(transform.forward(vector), len(vector)), vector, atol=1e-8), name
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("name", "used", "ignored"),
     [

@@ -213,6 +213,7 @@ class Averaging:
         return rc.Tensors.mean([each.params for each in updates.values()])
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("builder", "keyword", "bases", "option"),
     [

@@ -57,6 +57,7 @@ PLACES = {
 }
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("place", PLACES)
 def test_a_model_that_is_returned_as_a_state_dict_keeps_its_statistics_out_of_transforms(place):
     builder, give = PLACES[place]

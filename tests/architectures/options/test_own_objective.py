@@ -61,6 +61,7 @@ def train_serially(mu):
     return state
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("engine", ["sim", "local"])
 @pytest.mark.parametrize(("mu", "batched"), [(0, False), (0.5, False), (0, True)])
 def test_each_client_minimizes_its_own_objective(mu, batched, engine):
@@ -89,6 +90,7 @@ class Shrink(Objective):
             parameter.data *= 0.9
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "role", "objective", "options"),
     [

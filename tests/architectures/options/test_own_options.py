@@ -45,6 +45,7 @@ def test_trainer_that_applies_its_own_local_steps_gets_a_new_seed_in_each_round(
     assert len({each.values["seed"] for each in history.metrics if "seed" in each.values}) == 8 * 2
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("trainer", "given", "steps"),
     [(TwoSteps, {}, 2), (TwoSteps, {"local_steps": 5}, 5), (ThreeSteps, {}, 3), (Passing, {}, 2)],
@@ -53,6 +54,7 @@ def test_redeclared_local_steps_are_taken(trainer, given, steps):
     assert digest(build(trainer=trainer, **given)) == digest(build(local_steps=steps)) != digest(build())
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize(("module", "kind"), [(ps, "coordinator"), (fedasync, "coordinator"), (etree, "aggregator")])
 @pytest.mark.parametrize("given", [{}, {"fraction": 0.5}, {"fraction": 0.25}], ids=str)
 def test_redeclared_fraction_is_taken(module, kind, given):
@@ -161,6 +163,7 @@ class Fast(fedavg.Trainer):
     lr = 0.5
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("trainer", [Fast, f"{__name__}:Fast", rc.RoleSpec(Fast)], ids=["class", "name", "spec"])
 def test_default_of_an_own_role_replaces_the_setting_of_a_demo(trainer):
     options = {"own": {"trainer": trainer}, "keyword": {"lr": 0.5}}
@@ -215,6 +218,7 @@ def test_value_that_another_role_applies_gets_a_warning(module, built, roles, ch
     assert caplog.text.count("which applies it") == 1
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("from_file", [False, True])
 @pytest.mark.parametrize(("module", "role"), [(ps, "server/coordinator"), (fedsgd, "server/aggregator")])
 def test_rate_that_no_role_applies_any_more_cannot_be_overridden(module, role, from_file, tmp_path):
@@ -249,6 +253,7 @@ def test_server_whose_spec_overrides_the_rate_gets_a_warning_although_workers_st
     assert caplog.text.count("overrides the builder's lr") == 1
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("option", [{"epochs": 3}, {"local_steps": 5}, {"mu": 0.5}], ids=str)
 def test_worker_that_pushes_gradients_warns_of_options_for_local_training(option, caplog):
     assert digest(rc.replace(build(ps), "*/trainer", **option)) == digest(build(ps))

@@ -129,6 +129,7 @@ class CountingTrainer(Trainer):
         return await super().fitted(params, step, **more)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -179,6 +180,7 @@ def mixing_matrix():
     return {one: {other: 0 if (one - other) % 4 == 2 else 1 / 3 for other in range(4)} for one in range(4)}
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("is_changing", [False, True])
 @pytest.mark.parametrize(
     ("make_graph", "text"),

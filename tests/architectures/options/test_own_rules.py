@@ -43,6 +43,7 @@ class Counting:
         return weighted_mean(updates)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("builder", [allreduce, prsgd, hfl, etree, fedavg])
 def test_optimizer_with_attributes_steps_once_per_round(builder):
     assert run(builder, optimizer=Decaying()) == run(builder, optimizer=DecayingWithoutState())

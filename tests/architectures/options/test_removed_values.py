@@ -16,6 +16,7 @@ def run(builder, *overrides, **options):
     return rc.run_sync(app, engine="sim", overrides=overrides).final
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "name", "value", "options"),
     [
@@ -36,6 +37,7 @@ def test_option_that_needs_a_value_refuses_null(name):
         run(fedavg, f"{name}=null")
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("word", ["None", "null"])
 @pytest.mark.parametrize(
     ("builder", "name", "value"),
@@ -56,6 +58,7 @@ def test_protection_that_is_switched_off_does_not_restrict_the_run(name, word):
     assert not has_protection(rc.expand(app, overrides=[f"{name}={word}"]), name)
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("word", ["None", "null"])
 @pytest.mark.parametrize(
     ("builder", "name"),

@@ -62,6 +62,7 @@ def watch_pulls(pulled):
     return Watching()
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize(("builder", "server"), SERVERS[:4])
 def test_assign_sees_the_model_that_the_worker_pulls_and_does_not_change_the_steps(builder, server, shards):
@@ -85,6 +86,7 @@ def prune(params):
     return params.like(np.where(np.arange(params.size) % 2, params.flat, 0))
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize(("builder", "server"), SERVERS)
 def test_pruning_before_the_step_gets_a_warning_whose_advice_works(builder, server, shards, caplog):
@@ -187,6 +189,7 @@ def test_flushing_an_empty_buffer_does_nothing():
     assert plain.final == flushed.final
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("upload", [None, "half"])
 @pytest.mark.parametrize("is_ignored", [True, False])
 def test_limits_that_call_round_replaces_get_a_warning(is_ignored, upload, caplog):
@@ -345,6 +348,7 @@ def test_gradient_tracking_with_choco_has_an_estimate_for_each_name_also_after_a
     assert "name=" not in caplog.text
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("sharing", "warns"), [("choco(0.3)", True), ("topk(0.3)", True), ("half", False), (None, False)]
 )
@@ -455,6 +459,7 @@ def run_with_crash(builder, optimizer):
     return rc.simulate(main, seed=1)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("optimizer", [SlowMomentum, TorchMomentum])
 @pytest.mark.parametrize("builder", [allreduce, prsgd])
 def test_a_worker_that_catches_up_gets_the_state_dict_of_the_outer_optimizer(builder, optimizer):

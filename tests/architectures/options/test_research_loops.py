@@ -99,6 +99,7 @@ class Assigning(Objective):
         context.state = {"own": 1}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "options", "key"),
     [

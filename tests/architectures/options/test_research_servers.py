@@ -38,6 +38,7 @@ class ServerCopy:
         return rc.Tensors(self.net.state_dict()), state
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(("builder", "options"), [(fedavg, {}), (fedbuff, {"buffer_size": 5})])
 def test_a_server_optimizer_that_returns_a_state_dict_leaves_the_statistics_to_the_mean(builder, options, dtype):
@@ -58,6 +59,7 @@ class Averaging(fedavg.Aggregator):
         return average(updates.values())
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("has_norm", [False, True])
 @pytest.mark.parametrize("options", [{"rule": average}, {"aggregator": Averaging}])
 def test_a_merged_model_may_have_another_order_and_other_dtypes(options, has_norm):
@@ -65,6 +67,7 @@ def test_a_merged_model_may_have_another_order_and_other_dtypes(options, has_nor
     torch.testing.assert_close(run(has_norm=has_norm, local_steps=3, **options), expected)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("count", [1, 5])
 def test_updates_that_an_aggregator_rebuilds_keep_their_parts(count):
     class Rebuilding(fedavg.Aggregator):

@@ -45,6 +45,7 @@ def train(builder, directory, rounds, model=None, **options):
     return rc.run_sync(app, engine="sim", checkpoints=directory, resume="last")
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("builder", "local"), [(allreduce, ()), (prsgd, ()), (gossip, ()), (fedavg, ()), (fedavg, "0.*"), (prsgd, "0.*")]
 )
@@ -69,6 +70,7 @@ def test_other_personal_layers_are_named_before_the_updates_fail(tmp_path, caplo
     assert "exchanges other layers than before, such as '2.bias'" in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("head", [nn.Identity(), nn.Linear(2, 1)], ids=["removed", "resized"])
 def test_a_changed_personal_layer_is_named_before_the_training_fails(head, tmp_path, caplog):
     def make(last):
@@ -82,6 +84,7 @@ def test_a_changed_personal_layer_is_named_before_the_training_fails(head, tmp_p
     assert "personal layer '2.bias'" in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", [None, 1, 2])
 def test_another_seed_of_the_application_gets_a_warning(seed, tmp_path, caplog):
     train(fedavg, tmp_path, 1)
@@ -180,6 +183,7 @@ def test_a_state_may_gain_a_field_and_lose_one_with_a_warning(is_nested, tmp_pat
     assert "no longer has 'a', which is dropped" in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "options"), [(fedavg, {}), (prsgd, {}), (fedbuff, {"buffer_size": 4})], ids=["rounds", "group", "async"]
 )
@@ -193,6 +197,7 @@ def test_another_server_optimizer_starts_without_momentum(builder, options, tmp_
     assert not run("e", "fedavgm", "fedavgm(beta=0.5)").allclose(run("f", None, None), atol=1e-5)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [fedavg, scaffold, hfl])
 def test_codecs_can_be_added_and_removed(builder, tmp_path):
     def run(name, off):
@@ -265,6 +270,7 @@ class Fragile(FedAvgM):
 COUNTED_STEPS = []
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("builder", "options"), [(fedavg, {}), (fedasync, {}), (fedbuff, {"buffer_size": 2})])
 def test_an_optimizer_whose_first_step_has_failed_starts_without_momentum(builder, options, tmp_path, monkeypatch):
     COUNTED_STEPS.clear()
@@ -311,6 +317,7 @@ def test_a_role_that_replaces_its_model_resumes(tmp_path):
     assert run("a", 1) != run("a", 2) == run("b", 2)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("between", ["none", "half"])
 def test_a_download_codec_that_returns_starts_from_the_present_model(between, tmp_path):
     def run(name, *codecs):  # the first download of topk is the whole model
@@ -320,6 +327,7 @@ def test_a_download_codec_that_returns_starts_from_the_present_model(between, tm
     assert run("a", "topk(0.1)", between, "topk(0.1)") == run("b", "none", between, "none")
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("first", "second"),
     [
@@ -341,6 +349,7 @@ def test_clients_start_from_one_model_after_the_download_codec_has_changed(first
     assert [(len(each), len(set(each))) for each in starts.values()] == [(2, 1)] * 8
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("first", "second"), [(2, 4), (4, 2), (2, 2)])
 def test_fedat_forms_its_tiers_again_if_their_number_has_changed(first, second, tmp_path):
     train(fedat, tmp_path, 2, tiers=first)
@@ -367,6 +376,7 @@ def test_moshpit_mixes_with_workers_that_are_added(tmp_path, caplog):
     assert "did not answer" not in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("momentum", [None, 0.9])
 def test_shards_that_are_added_say_that_they_reset_the_optimizer(momentum, tmp_path, caplog):
     for rounds, shards in (2, 1), (3, 2), (4, 2):

@@ -55,13 +55,14 @@ def check(name, directory, parts, **options):
     assert added == switched_on != removed == switched_off
 
 
-@pytest.mark.sample(10)
+@pytest.mark.sample(40)
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_every_architecture_gains_and_loses_both_parts(name, tmp_path, caplog):
     check(name, tmp_path, {"objective": Decay} | ({} if name == "local-only" else {"transforms": Shrink}))
     assert "other layers" not in caplog.text and "no longer has" not in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("name", "part", "options"),
     [

@@ -35,6 +35,7 @@ def with_files(app: rc.App, module: ModuleType, **files: str) -> rc.App:
     return rc.replace(app, f"{node}/{name}", model=replace(model, **files))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("module", [*SERVED, *PEERS])
 def test_the_saved_model_is_the_trained_one(module: ModuleType, tmp_path: Path) -> None:
     from safetensors.torch import load_file
@@ -88,7 +89,7 @@ def test_a_federation_that_fails_leaves_the_model_of_its_last_round(extension: t
         assert history.final.spec == regression().parameters().spec
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("module", [fedavg, hfl, etree, dpsgd, gossip, ring_allreduce])
 def test_the_best_model_scores_what_the_best_round_logged(module: ModuleType) -> None:
     test, every = shares(4)[0], {"test_every": 1} if module in PEERS else {}

@@ -20,7 +20,7 @@ NAMES = ["north", "south", "east", "west"]
 CONSTANT = [ArrayDataset(np.full((5, 2), value, np.float32), np.arange(5) % 2) for value in (1, 2, 4, 8)]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(30)
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_every_architecture_runs_with_names(name):
     app = packaged(name, overrides=[f"clients={NAMES}", "rounds=2", "partition=iid", "devices=edge"])
@@ -63,6 +63,7 @@ def test_a_graph_of_names_is_the_same_on_other_nodes():
     assert Relationships(received(portable(app))).resolved("north/worker")["neighbours"].patterns == ("west/worker",)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("every", [1, 100])
 @pytest.mark.parametrize("builder", [dpsgd, prsgd])
 def test_a_peer_that_a_checkpoint_lacks_catches_up_after_a_resume(builder, every, tmp_path):

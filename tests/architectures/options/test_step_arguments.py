@@ -100,6 +100,7 @@ def make_loop(kind, call, mu=0.0):
     return train
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("mu", [0.0, 0.5])
 @pytest.mark.parametrize("name", CALLS)
 def test_the_step_gets_its_arguments_and_each_gradient_is_corrected_once(name, mu):

@@ -23,6 +23,7 @@ def make_net():
     return net
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("builder", "local", "options", "engine"),
     [

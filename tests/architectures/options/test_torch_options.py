@@ -52,7 +52,7 @@ def run(module: ModuleType, model: TorchModel, **options: Any) -> rc.History:
     return rc.run_sync(app, engine="sim", verify_messages=True)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("module", [*BY_MODELS, *BY_GRADIENTS])
 def test_adapters_travel_and_the_whole_model_is_saved(module: ModuleType) -> None:
     brought = Adapted()
@@ -69,6 +69,7 @@ def test_adapters_travel_and_the_whole_model_is_saved(module: ModuleType) -> Non
     assert brought.again.weight is brought.adapter.weight
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("module", BY_MODELS)
 def test_each_client_has_a_head_of_its_own(module: ModuleType) -> None:
     model = TorchModel(Adapted(), local="head.*")
@@ -92,7 +93,7 @@ def test_gradients_are_no_way_to_train_personal_layers(module: ModuleType) -> No
         run(module, TorchModel(Adapted(), local="head.*"))
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("module", [*BY_MODELS, *BY_GRADIENTS])
 def test_a_training_function_of_ones_own_does_the_same_everywhere(module: ModuleType) -> None:
     brought = Adapted()

@@ -74,6 +74,7 @@ class KeepsAll(fedavg.Coordinator):
         return await super().merged(sent, params)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("options", [{}, {"upload": "lossless"}, {"coordinator": KeepsAll}])
 def test_all_stages_equal_a_serial_loop_also_after_a_resume(options, tmp_path):
     def build_with(rounds):
@@ -142,6 +143,7 @@ class HalveLayers(Transform):
         return rc.Tensors({name: change[name] * np.float64(0.5) for name in sorted(change)})
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "dtypes", [[torch.float32] * 2, [torch.float16] * 2, [torch.bfloat16] * 2, [torch.bfloat16, torch.float32]], ids=str
 )
@@ -270,6 +272,7 @@ class SkipsBadRound(Transform):
         return change if context.round == 2 else self.inner.on_client(change, context)
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize("transform", [Smooth("on_client"), SumsNorms()], ids=["tensors", "number"])
 @pytest.mark.parametrize(
     ("module", "options"), [(fedavg, {}), (fedavg, {"secure": "secagg"}), (ps, {}), (fedbuff, {"buffer_size": 2})]
@@ -285,6 +288,7 @@ def test_a_bad_batch_does_not_spoil_the_state_of_a_transform(module, options, tr
     assert found.digest == run_with(SkipsBadRound(transform)).digest
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("names", [["eu1", "eu2", "us1", "us2"], ["h4", "h3", "h2", "h1"], ["d", "c", "b", "a"]])
 def test_an_attack_by_number_chooses_a_named_site_by_its_position(names):
     attack = SignFlip([1, names[3]])
@@ -299,6 +303,7 @@ def test_a_number_beyond_the_named_sites_is_refused(number):
         build(clients=["h0", "h5", "h6", "h7"], transforms=[SignFlip([number])])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("stage", ["on_client", "on_server", "on_result"])
 def test_a_transform_keeps_its_state_when_a_resumed_run_has_another_before_it(stage, tmp_path, caplog):
     twice = [Smooth(stage), Smooth(stage)]
@@ -328,6 +333,7 @@ class Keeps(Transform):
         return change
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("value", [3, True, 2.0, np.float64(0.5), np.float32(0.5), np.int64(3)], ids=repr)
 def test_a_number_in_the_state_keeps_its_type_after_a_resume(value, tmp_path):
     run(build(1, transforms=[Keeps(value)]), checkpoints=tmp_path)
@@ -376,6 +382,7 @@ def test_a_server_and_an_all_reduce_draw_the_same_numbers_for_a_result():
     assert (len(DRAWS), len(set(DRAWS))) == (3, 1)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("module", "options"), [(fedasync, {}), (fedat, {"tiers": 1}), (hermes, {"gate": False, "loss_weights": False})]
 )
@@ -414,6 +421,7 @@ def restart_second_node(module, node):
     return COUNTS
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("module", "node"), [(fedavg, "client2"), (ps, "client2"), (allreduce, "node2")])
 def test_a_node_that_restarts_without_the_state_of_a_transform_warns(module, node, caplog):
     assert [calls for _, calls in restart_second_node(module, node)["2"]].count(1) == 2

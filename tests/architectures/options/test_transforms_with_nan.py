@@ -56,6 +56,7 @@ def list_excluded(history):
     return {each.values["left_out"].partition("/")[0] for each in history.metrics if "left_out" in each.values}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("module", "options"),
     [(fedavg, {}), (ps, {}), (ps, {"shards": 2}), (fedasync, {"upload": "lossless"}), (fedbuff, {"buffer_size": 2})],
@@ -73,6 +74,7 @@ def test_the_step_of_a_parameter_server_has_the_other_gradients():
     np.testing.assert_allclose(found.final.flat, start() - 0.1 * np.mean(others, axis=0), atol=1e-12)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(
     ("module", "options"),
     [
@@ -90,6 +92,7 @@ def test_a_peer_takes_a_spoiled_difference_for_zero(module, options, stage, capl
     assert not list_excluded(history) and f"`{stage}` of Multiply returned NaN" in caplog.text
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("module", [fedavg, fedsgd, etree, ps, fedasync, prsgd, allreduce])
 def test_a_spoiled_result_never_becomes_the_common_model(module):
     transforms = ClipNorm(on="result"), Multiply("on_result"), ClipNorm(on="result")

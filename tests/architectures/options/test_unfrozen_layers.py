@@ -71,7 +71,7 @@ MODULES = sorted({demo.module for demo in CATALOGUE.values()} - {"moon", "local_
 ALL = [pytest.param(name, {}, marks=pytest.mark.soak) for name in MODULES]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(("module", "options"), CASES + ALL)
 def test_an_unfrozen_layer_trains_like_one_that_was_never_frozen(module: str, options: dict[str, Any]) -> None:
     options = {**SHORT.get(module, {}), **options}

@@ -28,6 +28,7 @@ def run(builder, model, sites=SITES, **options):
     return rc.run_sync(builder.app(model, sites, **{"rounds": 1, "seed": 1, **options}), engine="sim").final
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("batched", [False, True])
 @pytest.mark.parametrize(
     ("targets", "loss", "is_suspicious"),
@@ -96,6 +97,7 @@ def moon_in_plain_torch(net, rounds, epochs):
     return net.state_dict()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("steps", [1, 3, 8], ids=["last state", "three steps", "as many steps as samples"])
 def test_moon_finds_the_samples_in_a_time_major_representation(steps):
     net = Recurrent(steps)

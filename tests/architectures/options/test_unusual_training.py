@@ -56,6 +56,7 @@ def own_loop(net, loader, context):
         optimizer.step()
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("builder", [fedprox, scaffold, feddyn, ditto])
 def test_a_skipped_parameter_is_corrected_like_one_with_a_zero_gradient(builder):
     sites = [TensorDataset(x := (torch.arange(6) < used).float()[:, None], x * used) for used in (5, 2, 0)]
@@ -162,6 +163,7 @@ def make_private_model(limit, make=lambda: nn.Linear(3, 1)):
     return TorchModel(lambda: GradSampleModule(make()), optimizer=optimize, loss="mse", seed=1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [fedprox, feddyn])
 def test_opacus_without_noise_or_clipping_keeps_the_corrections(builder):
     plain = run(builder, TorchModel(lambda: nn.Linear(3, 1), loss="mse", seed=1), epochs=3).final
@@ -330,6 +332,7 @@ def test_feddyn_leaves_a_layer_alone_that_all_clients_have_frozen():
     assert (early["1.weight"] == late["1.weight"]).all() and (early["2.weight"] != late["2.weight"]).any()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("measured", [{"mae": 1.0}, {"loss": 0.0}], ids=["no loss", "equal losses"])
 def test_edgegossip_draws_its_samples_if_no_loss_tells_them_apart(measured, caplog):
     seen = set()

@@ -47,7 +47,7 @@ def averagings(found: dict[str, list[str]]) -> int:
     return sum(what in found for diary in found.values() for what in diary) // 2
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("topology", "bipartite"), [("ring", False), ("ring", True), ("regular(3)", False), ("star", False)]
 )

@@ -119,6 +119,7 @@ async def test_a_lost_member_is_named_at_all_others(kind: str) -> None:
 # ------------------------------------------------------------------------------------------- training with it
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("kind", KINDS)
 def test_training_equals_the_serial_reference(kind: str) -> None:
     app = MODULES[kind].app(MODEL, shares(5), rounds=8, batch_size=4, lr=0.3, seed=SEED)

@@ -106,6 +106,7 @@ def test_moshpit_equals_the_serial_reference(count, size, averages):
     assert_same(models(history), serial_groups.moshpit(start(), reference, groups, 2, averages))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("side", "dimensions"), [(3, 2), (2, 3)])
 def test_moshpit_on_a_full_grid_gives_the_exact_mean(side, dimensions):
     count = side**dimensions
@@ -365,7 +366,7 @@ def test_invalid_options_are_refused_by_name(builder, options):
         builder.app(MODEL, shares(4), **options)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", BUILDERS)
 def test_a_killed_run_resumes(name, tmp_path):
     app = BUILDERS[name](rounds=10, test_every=1, devices=[1, 0.7, 0.45, 0.3])

@@ -23,6 +23,7 @@ def resume(builder, directory, **options):
     return rc.run_sync(build(builder, **options), engine="sim", checkpoints=directory, resume="last")
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("builder", "options"),
     [
@@ -63,6 +64,7 @@ def test_peer_that_joins_in_the_first_round_starts_at_once(builder, options):
     assert rc.simulate(main, threads="inline") < 2
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("kind", ["ring", "tree"])
 @pytest.mark.parametrize("delay_s", [0, 0.002, 0.01, 0.05])
 def test_worker_that_joins_near_the_first_step_of_allreduce_does_not_block_it(kind, delay_s):
@@ -97,6 +99,7 @@ def test_resumed_run_chooses_a_knn_graph_for_another_k(tmp_path):
     assert count_received(tmp_path / "a", 2, 5) == dense > sparse == count_received(tmp_path / "b", 2, 1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_group_follows_a_leader_that_restarts_during_a_request(seed):
     async def main():
@@ -110,6 +113,7 @@ def test_group_follows_a_leader_that_restarts_during_a_request(seed):
     assert rc.simulate(main, seed=seed, threads="inline").curve("loss")[-1][0] == 16
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("builder", "options"), [(dpsgd, {"topology": "complete"}), (epidemic, {"fanout": 9})])
 def test_trimming_keeps_its_tolerance_when_a_neighbour_is_lost(builder, options):
     results = []

@@ -28,7 +28,7 @@ def graph(topology: str, count: int) -> list[list[int]]:
     return [[names.index(other) for other in found[name]] for name in names]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("adapt_first", [False, True])
 @pytest.mark.parametrize("topology", GRAPHS)
 def test_equals_the_serial_reference(topology: str, adapt_first: bool) -> None:

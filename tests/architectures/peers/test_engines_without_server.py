@@ -32,7 +32,7 @@ def on_a_ring(module: ModuleType) -> dict[str, str]:
     return {"topology": "ring"} if module in (gossip, dpsgd, adpsgd) else {}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("module", EXACT)
 def test_the_simulator_gives_the_digest_of_one_process_on_both_transports(module: ModuleType) -> None:
     app = module.app(MODEL, shares(5), **QUICK)
@@ -45,6 +45,7 @@ def test_the_simulator_gives_the_digest_of_one_process_on_both_transports(module
     assert found == {rc.simulate(over_grpc, seed=SEED, threads="inline")}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("module", [gossip, adpsgd, wagma])
 def test_the_asynchronous_replay_exactly_in_the_simulator(module: ModuleType) -> None:
     app = module.app(MODEL, shares(5), **QUICK)
@@ -69,7 +70,7 @@ def flawed(flaw: str, module: ModuleType) -> rc.App:
 FLAWS = {"empty": "the data ?set is empty", "nan": "is not finite|cannot be averaged"}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("flaw", FLAWS)
 @pytest.mark.parametrize("module", [gossip, dpsgd, adpsgd, etree])
 def test_the_others_go_on_without_a_node_that_fails_and_name_it(module: ModuleType, flaw: str) -> None:
@@ -162,6 +163,7 @@ def rounds(history: rc.History) -> Mapping[str, int]:
     return {who.partition("/")[0]: count for who, count in found.items()}
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("module", [gossip, adpsgd, dpsgd])
 @pytest.mark.simulation(seeds=5 if SOAK else 1)
 async def test_the_others_go_on_without_a_node_that_crashes(sim_seed: int, module: ModuleType) -> None:
@@ -174,7 +176,7 @@ async def test_the_others_go_on_without_a_node_that_crashes(sim_seed: int, modul
     )
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("module", [gossip, adpsgd, dpsgd, wagma, ring_allreduce])
 @pytest.mark.simulation(seeds=5 if SOAK else 1)
 async def test_a_partition_that_heals_holds_nobody_up_for_good(sim_seed: int, module: ModuleType) -> None:

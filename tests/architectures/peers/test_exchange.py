@@ -125,7 +125,7 @@ class Counting(dpsgd.AdaptThenCombine):
         return found
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("state", "deadline_s", "away_s"), [("kept", None, 0.5), ("none", None, 0.5), ("none", None, 9), ("kept", 3.0, 9)]
 )

@@ -33,7 +33,7 @@ def diaries(history: rc.History) -> dict[str, list[dict[str, int]]]:
     return found
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("topology", "fanout"), [("ring", 1), ("regular(3)", 2), ("complete", 1), ("star", 1)])
 def test_equals_the_serial_replay_of_its_diary(topology: str, fanout: int) -> None:
     app = gossip.app(

@@ -221,6 +221,7 @@ class ProximalPenalty(Objective):
         return sum(((a - b) ** 2).sum() for a, b in zip(net.parameters(), context.received.parameters(), strict=True))
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("objective", [ProximalTerm(2.0), ProximalPenalty()], ids=["gradients", "penalty"])
 @pytest.mark.parametrize(("module", "options"), [(selsync, {}), (prsgd, {"budget_s": 9.0})])
 def test_a_proximal_term_pulls_toward_the_model_before_the_round(module, options, objective):

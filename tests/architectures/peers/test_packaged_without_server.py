@@ -15,7 +15,7 @@ ALL = (*EXACT, "gossip", "adpsgd", "wagma")
 SOAK = "ROLECALL_SOAK" in os.environ
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", ALL)
 def test_two_rounds_in_a_checked_run(name: str) -> None:
     history = rc.run_sync(packaged(name), seed=1, overrides=["rounds=2"], verify_messages=True)
@@ -26,7 +26,7 @@ def test_two_rounds_in_a_checked_run(name: str) -> None:
     assert len(trainers) == 10, "not every node says what it has trained"
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", EXACT)
 def test_a_seed_gives_one_digest_and_another_seed_another(name: str) -> None:
     digests = [rc.run_sync(packaged(name), seed=seed, overrides=["rounds=2"]).digest for seed in (7, 7, 8)]

@@ -43,7 +43,7 @@ def test_both_orders_of_dpsgd_equal_the_serial_reference(method, adapt_first):
     assert_same(found, dict(zip(reference, expected, strict=True)))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", BUILDS)
 def test_a_method_that_sends_everything_gives_the_models_of_full_sharing(name):
     found = models(rc.run_sync(build(name, sharing="topk(1.0)"), engine="sim", verify_messages=True))
@@ -56,6 +56,7 @@ class Garbling(rc.Extension):
         return Encoded({"values": np.zeros(3)})
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", BUILDS)
 def test_a_malformed_message_excludes_its_sender_by_name(name):
     app = build(name, sharing="topk(0.4)")
@@ -110,6 +111,7 @@ def test_choco_reaches_consensus_after_a_missed_deadline():
     assert np.ptp(list(models(history).values()), axis=0).max() < 1e-4
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("name", "options"),
     [

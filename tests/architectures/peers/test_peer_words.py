@@ -49,6 +49,7 @@ def mix(before, graph, combine):
     return np.array([(rows[0] + combine(rows, axis=0)) / 2 for rows in seen])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("module", "options", "combine"),
     [
@@ -211,6 +212,7 @@ def test_an_override_cannot_drop_a_transform_or_a_rule(trainer, options):
         run(build(dpsgd, topology="ring", trainer=trainer, **options))
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("module", [dpsgd, gossip, easgd])
 @pytest.mark.parametrize(("given", "other"), [("sharing", "upload"), ("upload", "sharing")])
 def test_a_codec_is_switched_off_only_by_the_name_that_gave_it(module, given, other):

@@ -153,6 +153,7 @@ def test_gossip_pga_equals_the_reference():
     assert_models(history, serial_periodic.gossip_pga(start(), NODES, RING, 10, period=3)[0])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("warmup", [0, 4])
 def test_the_adaptive_period_equals_the_reference(warmup):
     history = run(build(gossip_pga, warmup=warmup, rounds=20), verify_messages=True)
@@ -273,6 +274,7 @@ def test_the_others_finish_without_a_lost_worker(module):
         assert len({vector.tobytes() for node, vector in models(history).items() if node != lost.home}) == 1
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=12 if SOAK else 1)
 @pytest.mark.parametrize("module", [selsync, gossip_pga], ids=["selsync", "gossip-pga"])
 async def test_the_survivors_of_a_crash_agree_on_when_to_average(module, sim_seed):
@@ -313,6 +315,7 @@ def test_easgd_fails_with_the_name_of_a_lost_center():
         run(rc.replace(build(easgd), "center/worker", Broken))
 
 
+@pytest.mark.sample(2)
 @each(selsync, gossip_pga, diloco)
 def test_a_run_that_was_killed_resumes_to_the_same_models(module, tmp_path):
     model = TorchModel(linear, momentum=None if module is diloco else 0.5, seed=0)

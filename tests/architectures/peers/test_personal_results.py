@@ -32,6 +32,7 @@ def build(builder, rounds, module=make, **options):
     return builder.app(model, data, test=TensorDataset(X, Y), rounds=rounds, lr=0.1, seed=0, **options)
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("is_resumed", [False, True])
 @pytest.mark.parametrize("builder", [dpsgd, easgd, adpsgd])
 def test_the_final_model_has_the_personal_layers_of_the_first_peer(builder, is_resumed, tmp_path):
@@ -54,6 +55,7 @@ def test_each_aggregator_of_adpsgd_has_the_whole_model_of_its_peer():
         assert (own["0.weight"] == history.states[f"{node}/aggregator"].params["0.weight"]).all()
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("join_at", [3, 12])
 @pytest.mark.parametrize("builder", [dpsgd, gossip, adpsgd])
 def test_a_late_peer_has_the_initial_personal_layers_until_it_trains(builder, join_at):
@@ -80,6 +82,7 @@ def test_resuming_a_finished_run_of_adpsgd_leaves_its_model(tmp_path):
     assert rc.run_sync(build(adpsgd, 7), engine="sim", resume=tmp_path).final == first.final
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("devices", [None, [0.3, 1, 1, 1]])
 def test_adpsgd_resumes_with_personal_statistics_and_sends_none_to_its_aggregator(devices, tmp_path, caplog):
     def run(rounds, **options):

@@ -24,7 +24,7 @@ def build(sharing, rounds=6):
     return dpsgd.app(MODEL, shares(3), sharing=sharing, rounds=rounds, seed=SEED, **options)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("sharing", STATEFUL)
 def test_a_resumed_run_ends_with_the_same_digest(sharing, tmp_path):
     whole = rc.run_sync(build(sharing), engine="sim")
@@ -33,7 +33,7 @@ def test_a_resumed_run_ends_with_the_same_digest(sharing, tmp_path):
     assert (resumed.resumed_round, resumed.digest) == (3, whole.digest)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.simulation
 @pytest.mark.parametrize("sharing", STATEFUL)
 async def test_a_worker_that_migrates_ends_with_the_same_digest(sharing):

@@ -37,7 +37,7 @@ def diaries(history: rc.History, names: list[str], rounds: int) -> dict[str, lis
     return found
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("count", "size", "tau"), [(4, 2, 5), (8, 4, 100), (6, 2, 4), (5, 4, 3)])
 def test_equals_the_serial_replay_of_its_diary(count: int, size: int, tau: int) -> None:
     app = wagma.app(MODEL, shares(count), size=size, tau=tau, rounds=12, batch_size=4, lr=0.2, seed=SEED)

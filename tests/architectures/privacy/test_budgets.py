@@ -63,6 +63,7 @@ def test_extreme_settings_get_the_renyi_bound(noise, rounds, delta):
     assert found == pytest.approx(accounting.rdp.RdpAccountant().compose(event, rounds).get_epsilon(delta))
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("kind", "options", "rate", "sensitivity"),
     [
@@ -93,6 +94,7 @@ def test_fixed_noise_stops_at_the_budget_and_tests_its_last_round(caplog):
     assert "stopping after round 3 of 50" in caplog.text
 
 
+@pytest.mark.sample(2)
 @KINDS
 def test_more_rounds_need_a_larger_budget(kind, tmp_path):
     first = run(build(privacy=kind(epsilon=2)), checkpoints=tmp_path)
@@ -110,6 +112,7 @@ def test_an_account_without_a_guarantee_has_no_budget_left(before, tmp_path):
     assert run(build(rounds=4, privacy=CentralDP(epsilon=2)), resume=tmp_path).digest == first.digest
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("kind", "failing", "finished"), [(CentralDP, 2, 4), (CentralDP, 4, 3), (LocalDP, 2, 3)])
 def test_a_repeated_round_is_paid_from_the_budget(kind, failing, finished, tmp_path):
     history = rc.run_sync(fail_once(build(rounds=4, privacy=kind(epsilon=2)), failing), checkpoints=tmp_path)
@@ -127,6 +130,7 @@ def test_a_repeated_round_does_not_raise_the_noise_beyond_what_count_noise_allow
     assert 1.96 <= history.last("epsilon") <= 2
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("population", "size", "noise", "rounds"), [(100, 10, 4, 20), (10_000, 10, 12, 3)])
 def test_samples_of_a_fixed_size_get_the_best_renyi_order(population, size, noise, rounds):
     event = accounting.SampledWithoutReplacementDpEvent(population, size, accounting.GaussianDpEvent(noise / 2))
@@ -183,6 +187,7 @@ def test_a_budget_replaces_only_the_default_noise(kind):
     assert replace(kind(1.0), epsilon=8).noise_multiplier == 1
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(("noise", "secure"), [(None, None), (None, "secagg"), (4, None)])
 def test_a_trainer_keeps_its_own_budget_also_after_a_resume(noise, secure, tmp_path, caplog):
     app = build(rounds=3, privacy=LocalDP(noise, epsilon=4), secure=secure)

@@ -177,6 +177,7 @@ def test_epsilon_covers_what_was_released_and_at_most_one_round_for_each_crash(s
     assert history.status == "ok" and scene.has_begun
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=25 if SOAK else 1)
 @pytest.mark.parametrize(("kind", "conductor"), [("central", "node"), ("local", "outside"), ("local", "node")])
 async def test_epsilon_covers_what_was_released_when_nodes_crash(kind, conductor, scene, sim_seed):
@@ -234,6 +235,7 @@ def test_runs_are_found_after_the_first_was_deleted_and_the_others_were_moved(sc
     scene.check(scene.run(build(3, LocalDP(2)), resume=moved / "2").last("epsilon"))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("place", ["before", "published"])
 def test_a_branch_that_is_killed_before_its_first_checkpoint_stays_in_the_account(place, scene):
     first, branch = scene.root / "home" / "first", scene.root / "scratch" / "branch"

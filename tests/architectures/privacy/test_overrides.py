@@ -116,7 +116,7 @@ class AsksAgain(fedavg.Coordinator):
         await self.ask(list(self.clients), round, params)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("protection", PROTECTIONS)
 @pytest.mark.parametrize("coordinator", [OwnRound, DirectRound, OwnRun, AsksAgain, AveragesAgain])
 def test_a_round_that_bypasses_the_mechanism_fails(coordinator, protection):
@@ -195,6 +195,7 @@ def test_a_protected_trainer_has_no_channel_that_returns_a_plain_update(protecti
     assert {name: logged[name] for name in (*expected, "count")} == expected | {"count": 3}
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("more", [{}, {"secure": "secagg"}, {"upload": "half"}])
 @pytest.mark.parametrize("weaker", [LocalDP(0.5), None])
 def test_a_client_with_less_noise_is_charged_and_ends_the_run(weaker, more):
@@ -268,6 +269,7 @@ class Vague(fedavg.Trainer):
         return await super().train(params, round)
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("trainer", [Unannotated, MaybeUpdating, Opaque, Vague])
 @pytest.mark.parametrize("protection", ["central", "local"])
 def test_the_annotations_of_a_trainer_change_neither_its_result_nor_what_is_refused(protection, trainer):

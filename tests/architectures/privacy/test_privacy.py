@@ -82,6 +82,7 @@ def mean_shift(numbers, clients=5):
 # ---------------------------------------------------------------------------------------------------------- secure sum
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "options",
     [
@@ -119,6 +120,7 @@ def test_weights_and_metrics_are_summed_under_the_masks(secure, step):
     assert history.last("train_even") == pytest.approx(np.average([2, 4], weights=sizes[1::2]))
 
 
+@pytest.mark.sample(4)
 @pytest.mark.simulation(seeds=1)
 @pytest.mark.parametrize(("way", "stage"), list(product(WAYS, range(4)) if SOAK else zip(cycle(WAYS), range(4))))
 async def test_a_client_that_drops_out_at_any_stage_does_not_spoil_the_sum(way, stage):
@@ -237,6 +239,7 @@ def wide():
     return nn.Sequential(nn.Linear(shares(1)[0].x.shape[1], 1000), nn.BatchNorm1d(1000), nn.Linear(1000, 3)).double()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("options", "deviation"),
     [
@@ -307,6 +310,7 @@ def epsilon_of(event, relation):
 GAUSSIAN = accounting.GaussianDpEvent
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("options", "event", "count", "relation"),
     [
@@ -350,6 +354,7 @@ SEEDED = [
 ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("options", SEEDED)
 def test_a_resumed_run_has_the_same_model_and_account(options, tmp_path):
     whole = run(build(rounds=4, **options))
@@ -375,6 +380,7 @@ def epsilon_after(multipliers, scale, relation):
     return pytest.approx(epsilon_of(accounting.ComposedDpEvent([GAUSSIAN(z * scale) for z in multipliers]), relation))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("kind", "scale", "relation"), KINDS)
 def test_lost_rounds_keep_their_noise_and_stay_in_the_account(kind, scale, relation, tmp_path):
     def resume(rounds, settings):
@@ -387,6 +393,7 @@ def test_lost_rounds_keep_their_noise_and_stay_in_the_account(kind, scale, relat
     assert resume(5, "3") == epsilon_after([1, 1, 1, *[3] * 5], scale, relation)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("kind", "scale", "relation"), KINDS)
 def test_resuming_from_the_best_round_does_not_rewind_the_account(kind, scale, relation, tmp_path):
     def go(rounds, resume, privacy=f"{kind}(2, clip=1e-12)"):  # the accuracy never improves

@@ -48,6 +48,7 @@ async def run(stage=None, *, times=1, down_s=None, keys=None, **options):
         return await sim.finished()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("stage", range(3))
 async def test_the_round_waits_for_a_killed_client_and_is_repeated_with_new_keys(stage):
     history = await run(stage, down_s=60, keys=(keys := []))
@@ -60,6 +61,7 @@ async def test_the_wait_is_limited():
         await run(1, down_s=600)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("stage", "options", "attempts"),
     [

@@ -56,6 +56,7 @@ def test_poisson_sample_has_the_size_that_a_selector_counts():
     assert own.final == plain.final and own.last("epsilon") == plain.last("epsilon")
 
 
+@pytest.mark.sample(2)
 @KINDS
 def test_resume_without_a_round_reports_the_whole_account(kind, sensitivity, tmp_path):
     def resume(rounds, more="", checkpoints=tmp_path / "first"):
@@ -82,6 +83,7 @@ def test_run_that_stays_stopped_charges_lost_rounds(tmp_path):
     assert resume(", lost_rounds=3").last("epsilon") >= gaussian(5, noises[0]).expected
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("privacy", ["central(3{})", "local(3{})"])
 def test_lost_rounds_cost_the_same_with_and_without_a_round(privacy, tmp_path):
     def resume(directory, rounds, fraction=1.0, more=""):
@@ -115,6 +117,7 @@ def test_lost_rounds_that_are_given_again_get_a_warning(tmp_path, caplog):
     assert "lost_rounds=4 is added again" in caplog.text
 
 
+@pytest.mark.sample(4)
 @KINDS
 @pytest.mark.parametrize("earlier", ["", ", quantile=0.5"])
 def test_adaptive_bound_starts_again_from_a_new_clip(kind, sensitivity, earlier, tmp_path):

@@ -27,6 +27,7 @@ def build(**options):
     return dpsgd.app(MODEL, shares(5), **{"rounds": 3, "batch_size": 4, "topology": "ring", "seed": SEED} | options)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("options", [{"topology": HOUSE}, {"topology": "dynamic(regular(2))", "adapt_first": True}])
 def test_a_secure_run_equals_the_plain_one_and_is_reproducible(options):
     plain = rc.run_sync(build(**options), engine="sim")
@@ -58,6 +59,7 @@ class Numbered(dpsgd.AdaptThenCombine):
         return params if round else params * 0 + int(self.id.home.removeprefix("node"))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.simulation(seeds=1)
 @pytest.mark.parametrize(("way", "phase"), DROPS if SOAK else DROPS[::4] + DROPS[2:3])
 async def test_the_neighbours_of_a_node_that_drops_out_keep_their_models_or_mix_without_it(way, phase):

@@ -71,6 +71,7 @@ def tiers_of(history):
 # ------------------------------------------------------------------------------------------------------------ FedAsync
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("options", "discount"),
     [
@@ -100,6 +101,7 @@ def test_with_a_concurrency_of_one_nothing_is_stale_and_all_clients_are_drawn():
 # ------------------------------------------------------------------------------------------------------------- FedBuff
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
 def test_fedbuff_equals_its_replay_with_a_flush_at_the_end(momentum):
     optimizer = FedAvgM(1.0, momentum) if momentum else None

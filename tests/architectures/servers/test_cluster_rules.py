@@ -28,6 +28,7 @@ def project(updates):
     return mean * (0.5 / mean.norm())
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("upload", [None, "ef(topk(0.5))"])
 def test_rule_that_projects_holds_in_each_cluster(upload):
     assert [each.norm() for each in train(rule=project, upload=upload)] == pytest.approx([0.5, 0.5])

@@ -21,6 +21,7 @@ def data(shards: list[tuple[Any, Any]]) -> list[ArrayDataset]:
     return [ArrayDataset(x, y, 3, held_out=ArrayDataset(x, y, 3)) for x, y in shards]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("architecture", "reference"), [(scaffold, serial.scaffold), (fednova, serial.fednova), (qfedavg, serial.qfedavg)]
 )
@@ -33,6 +34,7 @@ def test_it_computes_what_the_paper_says(architecture: Any, reference: Any, net:
         np.testing.assert_allclose(found[name], expected, rtol=0, atol=1e-12, err_msg=name)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("architecture", "partition"), [(scaffold, "shards(1)"), (fednova, "dirichlet(0.1)")])
 def test_on_non_iid_data_it_learns_more_than_federated_averaging(architecture: Any, partition: str) -> None:
     options: Any = {"clients": 5, "partition": partition, "rounds": 3, "epochs": 5, "lr": 0.2, "seed": 1}

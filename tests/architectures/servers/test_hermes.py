@@ -68,7 +68,7 @@ def test_it_equals_the_reference():
     assert logged(run(), "allocated") == ["client4/trainer"]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("switch", SWITCHES)
 def test_each_part_can_be_switched_off(switch):
     history = run(**{switch: False})
@@ -88,6 +88,7 @@ def test_models_are_sent_in_half_precision_by_default():
     assert_equals_reference(run(upload="half", download="half"), send=to_half)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("upload", ["half", "bf16", "topk(1.0)"])
 def test_updates_below_the_precision_of_the_weights_are_not_rounded_away(upload):
     options = {"lr": 1e-6, "gate": hermes.PushGate(alpha=-0.1), "rounds": 6}
@@ -113,6 +114,7 @@ def read_part(index):
     return PARTS[index]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("options", [{"data": PARTS}, {"data": read_part}, {"data_server": False}])
 def test_without_a_data_server_each_worker_keeps_to_its_own_data(options):
     history = rc.run_sync(build(**options), engine="sim")

@@ -13,6 +13,7 @@ from rolecall.learn import dataset_of
 from tests.architectures.servers.test_hermes import DATA, PARTS, build, logged
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("data_server", [False, True])
 @pytest.mark.parametrize("shard_size", [None, 30])
 def test_no_shard_exceeds_the_limit(data_server, shard_size):
@@ -21,6 +22,7 @@ def test_no_shard_exceeds_the_limit(data_server, shard_size):
     assert max(logged(rc.run_sync(app, engine="sim"), "shard_size")) == 20
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("data_server", [False, True])
 @pytest.mark.parametrize(
     ("built", "overridden", "expected"), [(False, False, 40), (True, False, 40), (False, True, 36)]
@@ -94,6 +96,7 @@ def test_size_of_torch_items_is_measured():
     assert measure_sample_bytes(dataset_of(items)) == pytest.approx(4004, rel=0.01)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("changed", [{"shard_size": 10}, {"shard_size": 20, "epochs": 4}])
 def test_the_allocator_keeps_sizes_that_are_changed_on_resume(changed, tmp_path):
     rc.run_sync(build(shard_size=20, devices="edge", rounds=5), engine="sim", checkpoints=tmp_path)

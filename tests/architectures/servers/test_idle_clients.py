@@ -146,7 +146,7 @@ CASES = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("case", CASES)
 def test_closing_idle_clients_changes_no_result(case, close_early):
     make, is_closed = CASES[case]

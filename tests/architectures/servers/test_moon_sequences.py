@@ -45,6 +45,7 @@ def train(batch_form, padding, form="whole"):
     return rc.run_sync(moon.app(net, data, test=data[0], rounds=3, lr=0.5), engine="sim", seed=1).final
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("batch_form", ["dict", "tuple", "pair"])
 def test_padding_does_not_change_the_model(batch_form, caplog):
     assert train(batch_form, 9).allclose(train("dict", 0), atol=1e-5)
@@ -103,6 +104,7 @@ def train_variant(form, length, ignored=-100):
     return rc.run_sync(moon.app(model, data, test=data[0], rounds=3, lr=0.5), engine="sim", seed=1).final.flat
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("length", [4, 5, 9])  # also as long as the batch, and as the features
 @pytest.mark.parametrize(("form", "ignored"), [("whole", 0), ("convolution", -100), ("source mask", -100)])
 def test_padding_is_found_in_other_conventions(form, ignored, length, caplog):

@@ -315,7 +315,7 @@ def run_with_faults(app, schedule):
     return rc.simulate(main, seed=small.SEED)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(("name", "shards"), [*((name, 1) for name in BUILDERS), ("ssp", 2)])
 def test_a_dead_worker_is_excluded_by_name(name, shards):
     app = build(name, shards=shards, batch_s=[2, 2.5, 3, 3.5])
@@ -384,6 +384,7 @@ def test_a_lost_shard_ends_the_run_with_its_name():
         run_with_faults(build("ps", rounds=1000, shards=2), lambda sim: sim.at(0.1).crash("shard2", how="reset"))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=20 if SOAK else 2)
 async def test_the_bound_of_ssp_holds_under_faults(sim_seed):
     app = build("ssp", staleness=2, rounds=25, deadline_s=2.0, quorum=1)
@@ -435,6 +436,7 @@ def test_the_best_model_is_the_one_that_the_workers_tested(tmp_path):
     assert score.loss == pytest.approx(dict(history.curve("client_loss"))[best], rel=1e-9)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("options", [{}, {"shards": 2, "upload": "stc(0.5)"}])
 def test_bsp_resumes_with_the_same_digest(options, tmp_path):
     def app(rounds):
@@ -452,6 +454,7 @@ def test_a_resumed_asynchronous_run_still_equals_its_replay(name, tmp_path):
     assert_close(history.final, reference.replay(small.start(), NODES, pushes(history), LR / 4))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["ps", "ssp", "apdp"])
 def test_the_server_and_a_worker_move(name):
     async def main():

@@ -94,7 +94,7 @@ class Double(Transform):
         return change * 0.5
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", METHODS)
 def test_a_resumed_run_with_half_of_the_clients_equals_the_reference(name, tmp_path):
     first = run(build(name, fraction=0.5, rounds=2), checkpoints=tmp_path)
@@ -104,7 +104,7 @@ def test_a_resumed_run_with_half_of_the_clients_equals_the_reference(name, tmp_p
     assert_equals_reference(resumed, name, selected=2)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", METHODS)
 def test_an_objective_transforms_and_test_data_give_the_reference(name):
     transforms = {} if name == "local_only" else {"transforms": [Double()]}
@@ -228,6 +228,7 @@ def test_a_comparison_measures_clusters_and_personal_layers(module, model):
     assert found.points[-1].loss == pytest.approx(run(module.app(model, DATA, **TRAINING)).last("client_loss"))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("model", [NET, TorchModel(NET, local="0.*")], ids=["shared", "personal layers"])
 def test_a_comparison_lets_clients_that_were_not_selected_choose_their_cluster(model):
     data = [
@@ -371,6 +372,7 @@ def counting_loop(net, loader, context):
     return {"calls": context.state["calls"]}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["ditto", "fedrep"])
 def test_the_personal_phase_has_its_own_state(name):
     history = run(build(name, TorchModel(make_net, train=counting_loop)))

@@ -35,6 +35,7 @@ def test_samples_of_users_that_no_client_has_are_kept():
     assert sorted(np.concatenate([part.x[:, 0] for part in parts])) == list(range(20))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("architecture", [local_only, ditto])
 def test_given_held_out_data_score_like_the_automatic_fifth(architecture):
     def score(data):

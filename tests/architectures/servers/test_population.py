@@ -80,7 +80,7 @@ MODELS = {
 # ------------------------------------------------------------------------------------------------------------- models
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("engine", ["local", "sim"])
 @pytest.mark.parametrize("given", MODELS)
 def test_clients_share_one_model(given, engine):
@@ -271,6 +271,7 @@ class Watching(Coordinator):
         return await super().merged(sent, params)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("width", [4, 200_000], ids=["added on the loop", "added in a thread"])
 def test_updates_are_released_as_they_arrive(width, monkeypatch):
     monkeypatch.setattr("rolecall.runtime.hosting.short_calls.SLICE_S", 0.0)  # short jobs arrive a slice at a time
@@ -280,6 +281,7 @@ def test_updates_are_released_as_they_arrive(width, monkeypatch):
     assert len(LIVE) == 60 and max(LIVE) <= 6
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("weighting", ["samples", "equal", "loss"])
 def test_streaming_changes_neither_result_nor_virtual_time(weighting):
     def run(**options):
@@ -344,6 +346,7 @@ def test_the_next_round_starts_while_the_server_tests():
     assert len(rc.run_sync(with_threads(app), seed=1).curve("accuracy")) == 2
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("every", [None, 2])
 def test_an_overlapped_test_changes_no_result(every, tmp_path):
     def run(**options):

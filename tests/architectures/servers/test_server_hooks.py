@@ -38,6 +38,7 @@ def run(builder, rounds=6, engine="sim", clients=3, **options):
     )
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("download", [None, "lossless"])
 @pytest.mark.parametrize("server", [BeforeRound, AfterRound, BeforeTest])
 def test_a_change_of_the_model_reaches_the_shards(server, download, caplog):
@@ -77,6 +78,7 @@ class RollingBack(ThreeJobs):
         self.good = self.params
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("download", [None, "lossless"])
 @pytest.mark.parametrize("server", [AfterJob, OnUpdate, RollingBack])
 def test_a_change_within_a_round_is_the_same_with_shards(server, download, caplog):
@@ -109,6 +111,7 @@ def test_an_extension_gets_the_current_model_at_the_end_of_a_round(caplog):
     assert train(2) == train(1) and "`params` lacks" not in caplog.text
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("builder", "base", "options"),
     [

@@ -134,6 +134,7 @@ def test_a_barrier_applies_the_rule_to_the_selected_workers(name, options):
     assert len({push["pushed"] for push in pushes}) > 3 and not any(push["staleness"] for push in pushes)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("rule", [None, Median()])
 def test_apdp_transforms_and_combines_sums_that_include_stale_batches(rule):
     history = run("apdp", samples=24, rule=rule, transforms=[Counting()])
@@ -394,6 +395,7 @@ def test_the_options_of_a_users_roles_may_have_the_names_of_keywords():
     assert rc.run_sync(app, engine="sim").final == rc.run_sync(own_app(), engine="sim").final
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", ["fedasync", "fedat", "hermes", "own"])
 def test_the_rounding_of_downloads_stays_out_of_the_servers_model(name):
     def final(lr, upload):

@@ -232,6 +232,7 @@ class Shrink(Transform):
         return change * (0.8**context.round)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("module", [hfl, etree], ids=["hfl", "etree"])
 @pytest.mark.parametrize(("fraction", "rule"), [(0.75, None), (1.0, Median())])
 def test_a_tree_treats_clients_in_its_lowest_layer_and_the_result_at_its_top(

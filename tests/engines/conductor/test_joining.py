@@ -91,6 +91,7 @@ async def test_a_client_that_comes_later_is_selected(engine: str) -> None:
     assert final is not None and all(np.isfinite(final[name]).all() for name in final)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize("transport", ["frames", "bytes"])
 async def test_a_client_that_comes_later_in_virtual_time_is_selected(transport: Any) -> None:

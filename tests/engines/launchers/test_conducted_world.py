@@ -69,6 +69,7 @@ async def test_nodes_end_when_their_conductor_has_crashed() -> None:
         await sim.until(lambda: all(node.task.done() for node in sim.world.living()), within_s=20)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=SEEDS)
 @pytest.mark.parametrize("on_failure", ["fail", "continue"])
 async def test_whatever_happens_a_run_ends_well_or_names_its_cause(on_failure: Any) -> None:

@@ -115,6 +115,7 @@ def test_a_killed_host_returns_with_its_dormant_nodes(clients: int, tmp_path: Pa
     assert len(history.failures) < 120
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("policy", ["rerun", "reassign"])
 @pytest.mark.parametrize(
     "engine", ["local", "sim", pytest.param("processes", marks=[pytest.mark.integration, pytest.mark.soak])]

@@ -160,7 +160,7 @@ def list_faults(node: str):
 IDLE, DORMANT = "client2", "client8"
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(20)
 @pytest.mark.parametrize(
     "fault", [*list_faults(IDLE), *list_faults(DORMANT), Isolate("server", 12.0), Pause("server", 12.0)], ids=str
 )

@@ -119,6 +119,7 @@ async def test_a_short_spike_causes_no_move():
     assert moves(sim.metrics) == []
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize("policy", POLICIES)
 async def test_a_role_does_not_bounce_between_nodes_that_are_starved_in_turn(policy):

@@ -53,7 +53,7 @@ async def drain(sim, role, source, to):
     await sim.proxy(f"{source}/node", rc.NodeRole).move(rc.RoleId(role), to)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("options", "targets", "expected"),
     [
@@ -84,6 +84,7 @@ async def test_a_target_that_matches_no_node_is_refused():
         await rc.run(rc.with_policy(driven(), "reassign", targets="haed"), engine="sim")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("targets", "down_s", "expected"),
     [(None, None, ("reassign", "w1")), ("spare", None, ("rerun", "spare")), ("spare", 900, ("reassign", "head"))],
@@ -106,7 +107,7 @@ async def test_reassign_avoids_the_node_that_the_planner_has_evacuated():
         assert await crash_after_a_round(sim, "spare") == {("rerun", "spare")}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("options", "offload", "targets", "expected"),
     [
@@ -164,7 +165,7 @@ async def steer(app, act):
     return results[0], [each.text for each in records if isinstance(each, LogLine) and each.level == "warning"]
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("protection", [{}, PRIVATE, {"secure": "secagg"}], ids=["none", "privacy", "secure"])
 @pytest.mark.parametrize("how", ["reassign", "planner", "drain", "offload", "move"])
 @pytest.mark.simulation
@@ -218,6 +219,7 @@ class BlockedInSetup(Counter):
                 await anyio.sleep_forever()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("conductor", ["outside", "node"])
 @pytest.mark.parametrize("policy", ["rerun", "reassign"])
 @pytest.mark.simulation

@@ -190,6 +190,7 @@ def test_a_role_that_serves_during_a_long_step_keeps_those_changes_in_a_restart(
     assert crash(make_store(how), 45).states["b/store"].n == 30  # more than 10 s after the last change
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("how", ["inbox", "queue", "sleep"])
 def test_a_task_that_waits_neither_stalls_checkpoints_nor_makes_them_stale(how, tmp_path):
     options = {"engine": "sim", "checkpoints": tmp_path, "checkpoint_every": 5, "resume": "last"}

@@ -44,6 +44,7 @@ def run_and_copy(tmp_path, monkeypatch):
     return start
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_the_first_checkpoint_in_a_directory_has_the_frozen_weights_beside_it(tmp_path, run_and_copy, is_resumed):
     if is_resumed:

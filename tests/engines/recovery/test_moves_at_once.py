@@ -201,6 +201,7 @@ def app(start: str, **options: Any) -> rc.App:
     )
 
 
+@pytest.mark.sample(3)
 @pytest.mark.simulation
 @pytest.mark.parametrize("conductor", ["outside", "node"])
 @pytest.mark.parametrize("after_s", [0.0, 0.002, 0.01, 0.06])
@@ -225,6 +226,7 @@ async def test_a_node_to_which_a_role_has_moved_is_needed_for_it() -> None:
             await sim.finished()
 
 
+@pytest.mark.sample(3)
 @pytest.mark.simulation(seeds=3)
 async def test_a_third_node_that_is_silent_holds_nothing_up(sim_seed: int) -> None:
     """What the role wants of it waits there, and what it wants of the role comes after it has heard of the move."""

@@ -40,6 +40,7 @@ def run_allreduce(roles, policy=None, late=(), pauses=False):
     return rc.simulate(main, seed=0)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("policy", ["reassign", "continue"])
 def test_an_aggregator_of_allreduce_moves_under_a_policy(policy):
     assert run_allreduce(["node2/aggregator", "node2/worker"], policy) == run_allreduce([], policy)
@@ -91,6 +92,7 @@ class Counter(rc.Role):
             self.log(round=round, accuracy=1 - abs(round - 9) / 20)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("policy", ["rerun", "reassign"])
 @pytest.mark.parametrize(("failures", "every"), [([5], 1), ([1, 7], 1), ([6], 1), ([4], 5)])
 def test_checkpoints_have_the_right_round_after_a_main_restarts(policy, failures, every, tmp_path, monkeypatch):

@@ -118,7 +118,7 @@ async def test_answers_that_came_too_late_for_a_group_call_follow_its_caller(eng
     assert {role: answer.question for role, answer in late.items()} == {"c/slow2": 1, "c/slow3": 1}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.simulation(seeds=SEEDS)
 @pytest.mark.parametrize("conductor", ["outside", "node"])
 async def test_whatever_the_order_of_events(sim_seed: int, conductor: Any) -> None:
@@ -130,6 +130,7 @@ async def test_whatever_the_order_of_events(sim_seed: int, conductor: Any) -> No
     assert (book.calls, book.events, book.messages) == (whole, whole, whole)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=SEEDS)
 async def test_large_messages_go_where_it_is(sim_seed: int) -> None:
     async with rc.simulation(ledger_app("bcabc", 8, size=300_000), conductor="node") as sim:
@@ -150,6 +151,7 @@ def lives(sim: Simulation, role: str) -> int:
     return sum(instance.status in alive for instance in there)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation(seeds=4 * SEEDS if SOAK else 3)
 async def test_whatever_happens_it_is_never_in_two_places(sim_seed: int) -> None:
     """The run goes on, or names its cause."""
@@ -167,6 +169,7 @@ async def test_whatever_happens_it_is_never_in_two_places(sim_seed: int) -> None
             assert history.returned["c/mover.around"].calls == {who: list(range(100)) for who in WRITERS}
 
 
+@pytest.mark.sample(4)
 @pytest.mark.simulation(seeds=SEEDS)
 @pytest.mark.parametrize("conductor", ["outside", "node"])
 async def test_it_lives_on_where_it_is_when_its_first_node_comes_back(sim_seed: int, conductor: Any) -> None:
@@ -177,6 +180,7 @@ async def test_it_lives_on_where_it_is_when_its_first_node_comes_back(sim_seed: 
         assert (await sim.finished()).returned == {"c/mover.stay": [1, 2, 3]}
 
 
+@pytest.mark.sample(4)
 @pytest.mark.simulation
 @pytest.mark.parametrize("conductor", ["outside", "node"])
 @pytest.mark.parametrize("node", ["a", "b"])

@@ -68,6 +68,7 @@ def evaluating(how):
     return rc.App(name="slow", nodes={name: rc.NodeSpec(device="edge") for name in "ab"}, roles=app.roles, seed=1)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.simulation
 @pytest.mark.parametrize("how", SLOW)
 async def test_a_role_that_works_long_after_its_last_round_is_not_hung(how):
@@ -105,6 +106,7 @@ def stuck(times):
     return rc.replace(fedavg.app(MODEL, "digits", clients=2, rounds=3, deadline_s=5), "server/coordinator", Stuck)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @CONDUCTORS
 async def test_the_policy_applies_to_a_start_call_that_hangs(conductor):
@@ -122,6 +124,7 @@ async def test_a_start_call_that_always_hangs_fails_the_run(policy, tmp_path):
         await rc.run(app, engine="sim", checkpoints=tmp_path, checkpoint_every=1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("builder", "options", "role"),
@@ -138,6 +141,7 @@ async def test_a_hung_worker_is_blamed_and_not_the_routine_that_waits_for_it(bui
 # ---------------------------------------------------------------------------------------- failures of other roles
 
 
+@pytest.mark.sample(2)
 @pytest.mark.simulation
 @CONDUCTORS
 @pytest.mark.parametrize("policy", [None, "reassign"])
@@ -264,6 +268,7 @@ def make_arrays():
 SHARD = rc.ElementSpec(factory=shard, options={"dataset": "digits", "index": 0, "of": 2})
 
 
+@pytest.mark.sample(3)
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("name", "hint", "element", "action"),
@@ -346,7 +351,7 @@ def rounds_of(history, node):
     return [m.values["round"] for m in history.metrics if m.role.home == node and "trained" in m.values]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.simulation
 @pytest.mark.parametrize(
     ("fault", "policy"),

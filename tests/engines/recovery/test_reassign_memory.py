@@ -44,7 +44,7 @@ async def crash(app, *faults, **options):
     return [each[2:] for each in done(history)], warnings_in(records)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(8)
 @CONDUCTORS
 @pytest.mark.parametrize(
     ("megabytes", "nodes", "expected"),

@@ -122,7 +122,7 @@ def federated(addresses: dict[str, str | None], rounds: int = 3, later: tuple[st
     )  # fmt: skip
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.may_block("nodes in this process read their secret, which is a small file")
 @pytest.mark.parametrize("hidden", [*((name,) for name in NAMES), ("server", "client2"), NAMES], ids="+".join)
 async def test_nodes_that_nobody_can_dial_take_every_part(hidden: tuple[str, ...]) -> None:

@@ -77,7 +77,7 @@ def layers(start):
     return network(start).requires_grad_()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("builder", "make", "engine"),
     [
@@ -99,6 +99,7 @@ def test_clients_that_first_train_after_a_resume_begin_with_the_same_personal_la
     assert (resumed.final, resumed.models) == (whole.final, whole.models)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [fedavg, dpsgd])
 @pytest.mark.parametrize("is_added", [False, True])
 def test_the_best_round_begins_anew_when_a_frozen_layer_is_added_or_removed(builder, is_added, tmp_path, caplog):
@@ -234,6 +235,7 @@ def with_own_encoder(app, start):
     return rc.replace(app, "client2/trainer", model=TorchModel(network(start + 5)))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("make", "named"),
     [
@@ -292,6 +294,7 @@ def test_a_checkpoint_is_not_read_as_weights(tmp_path):
 HIGH, LOW = (EarlyStopping(50, "f1", mode=mode) for mode in ("max", "min"))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 def test_the_best_model_follows_a_new_mode(name, tmp_path):
     def run(stopping, rounds, **options):
@@ -306,7 +309,7 @@ def test_the_best_model_follows_a_new_mode(name, tmp_path):
         assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == 4
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("before", "after"), [("accuracy", None), ("loss", None), ("accuracy", "loss"), (None, "loss"), ("loss", 50)]
 )
@@ -323,6 +326,7 @@ def test_the_best_model_follows_a_new_metric(before, after, tmp_path):
     assert read_checkpoint(tmp_path / "best-checkpoint.safetensors").round == whole.best_round
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("changed", "says", "cure"),
     [

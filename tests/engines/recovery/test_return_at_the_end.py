@@ -45,6 +45,7 @@ def run(app, faults=lambda sim: None, **options):
     return rc.simulate(main, seed=1, threads="inline")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("policy", ["rerun", "reassign"])
 def test_a_server_that_returns_while_the_states_are_collected_provides_the_model(policy):
     options = {"clients": 4, "rounds": 2, "deadline_s": 3, "devices": "edge", "network": "wifi", "seed": 1}

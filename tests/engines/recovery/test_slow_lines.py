@@ -88,6 +88,7 @@ async def test_node_that_falls_silent_while_it_returns_its_state_is_named():
     assert anyio.current_time() < 100
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("conductor", ["outside", "node"])
 async def test_waiting_messages_follow_a_moved_role(conductor):
     app = keeping(call("c/driver.move", size=3_000_000))

@@ -61,7 +61,7 @@ def begins(history):
     return [metric.values["begins"] for metric in history.metrics if "begins" in metric.values]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize(("name", "crashing"), [("Generated", "Crashing"), ("Prepared", "PreparedCrashing")])
 def test_a_resumed_a_moved_and_a_restarted_role_continue_as_an_undisturbed_one(name, crashing, variant, tmp_path):

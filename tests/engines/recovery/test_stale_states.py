@@ -96,6 +96,7 @@ def test_that_of_an_idle_node_in_a_large_population_too(monkeypatch, tmp_path):
     assert rc.run_sync(make_app("element", 3), resume=tmp_path).states["a/driver"].sums == [1, 3, 3]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("buffer", BUFFERS)
 def test_that_of_a_role_which_has_moved_too(buffer, tmp_path):
     handles = []

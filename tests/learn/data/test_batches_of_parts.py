@@ -77,6 +77,7 @@ FORMS = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_trains_to_the_same_bits(form: str) -> None:
     make, items = FORMS[form]

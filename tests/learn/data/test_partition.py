@@ -243,6 +243,7 @@ class TestByUser:
             ArrayDataset(np.zeros(3), [0, 1, 0], users=[1, 2])
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("alpha", [0.5, 10, 1000])
 def test_dirichlet_favours_no_client_if_classes_are_small(alpha):
     labels = np.repeat(np.arange(100), 6)

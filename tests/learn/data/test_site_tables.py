@@ -237,6 +237,7 @@ def test_a_private_site_does_not_train_on_a_few_rows(monkeypatch):
         rc.run_sync(build(declare(**FIXED)))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("rows", [ROWS[0] + make_rows(5, 5), ROWS[0][::-1]], ids=["appended", "reversed"])
 def test_resume_warns_if_a_site_holds_out_other_rows(rows, caplog):
     def run(rounds, **options):

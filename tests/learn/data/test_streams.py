@@ -233,6 +233,7 @@ STEPWISE = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("engine", ["local", "sim"])
 @pytest.mark.parametrize("build", STEPWISE.values(), ids=STEPWISE)
 def test_a_round_continues_where_the_last_has_stopped_reading(build, engine):
@@ -241,6 +242,7 @@ def test_a_round_continues_where_the_last_has_stopped_reading(build, engine):
     assert max(each.reads[0] for each in data) < 2 * 4_000  # from the start in each round, it would be 20 times
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("noise", [0, 1])
 @pytest.mark.parametrize("build", STEPWISE.values(), ids=STEPWISE)
 def test_a_resume_within_an_epoch_gives_the_same_model(build, noise, tmp_path):

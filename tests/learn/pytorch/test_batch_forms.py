@@ -189,6 +189,7 @@ def test_samples_of_different_sizes_train_in_other_families(builder):
     assert history.last("accuracy" if given else "client_accuracy") == 1
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("data_server", [True, False])
 @pytest.mark.parametrize("collate_fn", [None, lambda rows: (rows[0][0][None], torch.tensor([rows[0][1]]))])
 def test_hermes_keeps_a_stragglers_batches_of_one_sample(data_server, collate_fn):

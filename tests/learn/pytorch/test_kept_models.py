@@ -40,6 +40,7 @@ class MeanTeacher(Objective):
                 context.load_model("teacher").get_parameter(name).lerp_(value, 0.5)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("way", ["new dict", "new item", "item in place", "module in place", "live"])
 def test_teacher_equals_that_of_a_serial_loop(way):
     torch.manual_seed(0)

@@ -115,6 +115,7 @@ def test_its_optimizer_is_kept_between_rounds(lit):
     assert_close(history.final, descend(net, net.configure_optimizers(), epochs=2))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("architecture", "options"), [(fedsgd, {"clients": 2}), (dpsgd, {"nodes": 3})])
 def test_it_learns_in_other_architectures(lit, architecture, options):
     model = TorchModel(lambda: lit.Weighted(0.1), seed=1)
@@ -222,6 +223,7 @@ def test_layers_in_evaluation_mode_stay_so(lit):
     assert_close(history.final, fit_by_trainer(net, 2))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("interval", ["step", "epoch"])
 def test_a_schedule_continues_with_the_optimizer(lit, interval):
@@ -247,6 +249,7 @@ def test_a_schedule_of_numpy_numbers_continues(lit):
     assert_close(history.final, fit_by_trainer(net, 4))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("architecture", [fedsgd, allreduce, dpsgd])
 def test_a_schedule_and_its_optimizer_continue_where_a_round_is_a_step(lit, architecture):
@@ -255,6 +258,7 @@ def test_a_schedule_and_its_optimizer_continue_where_a_round_is_a_step(lit, arch
     assert_close(history.final, fit_by_trainer(net, 2))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("options", [{}, {"optimizer": lambda parameters, lr: torch.optim.Adam(parameters, 0.01)}])
 def test_its_optimizer_steps_along_the_clipped_mean_gradient_of_all_clients(lit, options):

@@ -68,6 +68,7 @@ class Transcriber(nn.Module):
         return {"loss": loss, "logits": logits}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("make", "reduction"), [(speech, "mean"), (speech, "sum"), (Transcriber, "mean")])
 def test_a_ctc_loss_counts_samples_and_not_labels(make, reduction):
     net = make(reduction)

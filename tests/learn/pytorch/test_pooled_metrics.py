@@ -71,6 +71,7 @@ def pool(metric, outputs, targets, loss, clients=5):
     return (*pool_metrics(model, scores), scores)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("architecture", "options"),
     [
@@ -94,6 +95,7 @@ def test_pooling_on_processes(secure):
     check(rc.run_sync(fedavg.app(make_model(), parts, rounds=1, secure=secure), engine="processes"), parts)
 
 
+@pytest.mark.sample(2)
 @SECURE
 def test_personal_models_are_pooled(secure):
     parts = make_clients()
@@ -146,6 +148,7 @@ def test_a_client_without_a_finite_loss_is_excluded(secure):
     check(history, parts[1:])
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("stage", [3, 4, *(pytest.param(stage, marks=pytest.mark.soak) for stage in range(3))])
 def test_a_client_may_drop_out_of_a_secure_test(stage):
     class Dropping(SecureTraining):
@@ -166,6 +169,7 @@ def test_a_client_may_drop_out_of_a_secure_test(stage):
     check(history, parts[stage < 4 :])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("center", "spread"), [(0, 1), (0, 0.02), (-9, 0.3), (8, 1), (0, 6), (20, 1), (0, 200)])
 def test_binned_areas_hold_for_concentrated_and_extreme_scores(center, spread):
     random = np.random.default_rng(0)
@@ -189,6 +193,7 @@ def run_fixed(metrics, outputs, targets, loss, splits, secure):
     return rc.run_sync(fedavg.app(model, parts, test=ArrayDataset(x, targets), rounds=1, lr=1e-30, secure=secure))
 
 
+@pytest.mark.sample(2)
 @SECURE
 @pytest.mark.parametrize(("center", "spread"), [(1e5, 10), (0, 1e-4)])
 def test_r2_of_narrow_targets_includes_clients_with_one_sample(secure, center, spread):

@@ -43,6 +43,7 @@ def own_loss(outputs, targets):
     return F.cross_entropy(outputs.mT, targets, reduction="none").sum(1).mean()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("options", [{}, {"secure": "secagg"}])
 @pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(torch.tensor([1, 2, 5.0])), own_loss])
 def test_client_accuracy_is_a_mean_over_the_labels_with_any_loss(loss, options):
@@ -166,6 +167,7 @@ def accuracy_only(net, loader, context):
     return {"accuracy": sum((net(x).argmax(1) == y).sum().item() for x, y in loader) / len(loader.dataset)}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("builder", [ditto, fedbuff])
 def test_clients_that_measure_no_loss_report_none_and_personal_models_choose_the_best_round(builder):
     torch.manual_seed(0)

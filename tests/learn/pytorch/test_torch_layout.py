@@ -167,6 +167,7 @@ def test_pooling_chooses_the_same_of_equal_and_non_finite_values():
     assert torch.equal(found[1], expected[1])
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     "pooling",
     [

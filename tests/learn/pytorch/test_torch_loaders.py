@@ -124,6 +124,7 @@ def test_a_shuffled_loader_has_another_order_in_each_epoch():
     assert samples(loader) != samples(loader)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("architecture", "nodes"), [(fedavg, 1), (dpsgd, 3)])
 @pytest.mark.parametrize(("options", "size"), [({}, 7), ({"batch_size": 3}, 3), ({"batch_size": 32}, 21)])
 def test_a_batch_size_that_is_given_wins_over_the_loaders(architecture, nodes, options, size):

@@ -65,6 +65,7 @@ def one_hot(labels: Array, classes: int, axis: int = -1) -> Array:
 
 
 class TestNumbers:
+    @pytest.mark.sample(4)
     @pytest.mark.parametrize("loss", ["mse", "l1", F.mse_loss, nn.MSELoss(), nn.HuberLoss()])
     def test_one_output_fits_one_number_a_sample(self, loss: Any) -> None:
         flat = plane()

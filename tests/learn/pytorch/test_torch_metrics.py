@@ -266,6 +266,7 @@ def test_probabilities_beside_an_own_loss_stay_probabilities():
     assert found["f1"] == pytest.approx(f1_score(other > 0, logits > 0))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("loss", "threshold"),
     [
@@ -286,6 +287,7 @@ def test_a_loss_tells_whether_linear_outputs_are_logits(loss, threshold, spread)
     assert found == pytest.approx({"f1": f1_score(labels, outputs > threshold), "auc": roc_auc_score(labels, outputs)})
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("loss", ["cross_entropy", own_cross_entropy])
 @pytest.mark.parametrize("squash", [torch.clone, torch.softmax, torch.log_softmax])
 def test_binary_metrics_take_two_outputs(loss, squash):

@@ -565,6 +565,7 @@ class TestReproducible:
         assert digest(1) == digest(1)
         assert digest(1) != digest(2)
 
+    @pytest.mark.sample(4)
     @pytest.mark.parametrize("kind", EVERY_KIND)
     def test_threads_do_not_disturb_each_other(self, kind: Callable[[], Any]) -> None:
         model = TorchModel(kind)

@@ -78,6 +78,7 @@ def two_that_count(parameters, lr):
     return [CountInState(parameters[:2], lr), CountInState(parameters[2:], lr)]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("make", [matrices_and_rest, TensorInGroup, CountInState, two_that_count])
 @pytest.mark.parametrize(
     ("module", "options"),

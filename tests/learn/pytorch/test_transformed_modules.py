@@ -68,6 +68,7 @@ def rename(layer):
     return layer
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("wrap", [checkpoint_wrapper, rename])
 @pytest.mark.parametrize(
     ("builder", "options"),
@@ -171,6 +172,7 @@ def test_a_wrapped_pruned_layer_has_the_received_weight():
     assert stale == [False] * 6
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("is_whole", [True, False])
 def test_fedrep_finds_a_wrapped_head(is_whole):
     def run(wrap):
@@ -182,6 +184,7 @@ def test_fedrep_finds_a_wrapped_head(is_whole):
     assert run(checkpoint_wrapper) == run(lambda layer: layer)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("builder", [fedavg, allreduce])
 @pytest.mark.parametrize("kind", [nn.Embedding, nn.EmbeddingBag])
 def test_a_frozen_embedding_may_rescale_its_rows(builder, kind, tmp_path, caplog):

@@ -84,6 +84,7 @@ class Momentum(torch.optim.SGD):
 CODE = {"objective": Calibrated(), "train": train, "loss": loss, "module": Centered, "optimizer": Momentum}
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize(
     ("name", "uses_rng"), [*((name, None) for name in CODE if name != "optimizer"), *((name, True) for name in CODE)]
 )

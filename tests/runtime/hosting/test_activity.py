@@ -128,6 +128,7 @@ def is_busy(instance):
     return probe.is_any_busy([instance], 1.0)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("how", WORKING | HUNG)
 async def test_only_a_wait_without_an_end_is_not_work(waiting, how):
     async with waiting(how) as instance:

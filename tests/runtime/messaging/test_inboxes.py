@@ -369,6 +369,7 @@ def test_an_inbox_without_room_is_refused(options: Any) -> None:
         rc.Inbox(int, **options)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", range(12))
 async def test_whatever_is_cancelled_nothing_is_lost_or_doubled(opened, seed) -> None:

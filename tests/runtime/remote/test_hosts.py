@@ -113,6 +113,7 @@ async def test_records_name_the_node_and_not_its_host() -> None:
         assert not any(isinstance(record, DeadLetter) for record in odd.records["odd"])
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("to", ["w3", "w2", "s"], ids=["within its host", "to another", "to the caller"])
 @pytest.mark.parametrize("size", [0, 100_000], ids=["small", "announced"])
 async def test_calls_and_events_keep_their_order_while_a_role_moves(to: str, size: int) -> None:

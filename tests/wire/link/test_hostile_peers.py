@@ -129,7 +129,7 @@ async def test_who_asks_and_does_not_say_what_is_answered(linked: Any, monkeypat
         await still_serves(net, node)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("seed", range(4))
 async def test_mutated_handshakes_are_refused(linked: Any, seed: int) -> None:
     chance = random.Random(seed)

@@ -52,6 +52,7 @@ async def test_what_comes_before_on_frame_is_set_waits_for_it(linked: Any) -> No
     assert [frame for frame, _ in late] == [put(0)]
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("seed", range(3))
 async def test_cut_connections_lose_double_and_reorder_nothing(linked: Any, seed: int) -> None:
     chance = random.Random(seed)
@@ -115,6 +116,7 @@ async def test_heartbeats_measure_the_round_trip(linked: Any, quick: LinkLimits)
         assert a.link("b").sent_bytes and a.link("b").received_bytes
 
 
+@pytest.mark.sample(2)
 async def test_an_idle_link_lives_on(linked: Any, quick: LinkLimits) -> None:
     async with linked() as net:
         a, b, _ = await net.pair(limits=quick)
@@ -123,6 +125,7 @@ async def test_an_idle_link_lives_on(linked: Any, quick: LinkLimits) -> None:
         assert a.lost == b.lost == []
 
 
+@pytest.mark.sample(2)
 async def test_a_silent_peer_is_lost_on_both_sides(linked: Any, quick: LinkLimits) -> None:
     async with linked() as net:
         a, b, proxy = await net.pair(limits=quick)
@@ -133,6 +136,7 @@ async def test_a_silent_peer_is_lost_on_both_sides(linked: Any, quick: LinkLimit
     assert a.lost[0][0] == "b" and a.lost[0][1].startswith("nothing was heard from it for 0.")
 
 
+@pytest.mark.sample(2)
 async def test_a_peer_that_cannot_be_reached_again_is_lost_on_both_sides(linked: Any, quick: LinkLimits) -> None:
     async with linked() as net:
         a, b, proxy = await net.pair(limits=quick)
@@ -142,6 +146,7 @@ async def test_a_peer_that_cannot_be_reached_again_is_lost_on_both_sides(linked:
     assert all("nothing was heard from it for 0." in lost[0][1] for lost in (a.lost, b.lost))
 
 
+@pytest.mark.sample(2)
 async def test_a_connection_may_stay_away_without_loss(linked: Any) -> None:
     async with linked() as net:
         a, b, proxy = await net.pair()
@@ -156,6 +161,7 @@ async def test_a_connection_may_stay_away_without_loss(linked: Any) -> None:
         assert b.frames == [put(0), put(1)] and a.lost == b.lost == []
 
 
+@pytest.mark.sample(2)
 async def test_a_connection_that_is_dead_unnoticed_is_replaced(linked: Any) -> None:
     limits = LinkLimits(heartbeat_s=0.02, heartbeat_timeout_s=2.0)
     async with linked() as net:
@@ -169,7 +175,7 @@ async def test_a_connection_that_is_dead_unnoticed_is_replaced(linked: Any) -> N
         assert proxy.connections == 2 and a.lost == b.lost == []
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("shared_memory", "reason"),
     [(SharedMemoryLimits(), "its event loop does not"), (None, "its machine answers, but the node does not")],
@@ -196,6 +202,7 @@ async def test_a_silence_is_told_with_its_reason_and_so_is_its_end(
     assert told[2:] == ["heard again"] * 2
 
 
+@pytest.mark.sample(2)
 async def test_who_was_only_cut_off_is_fenced(linked: Any, quick: LinkLimits) -> None:
     async with linked() as net:
         a, b, proxy = await net.pair(limits=quick)

@@ -182,6 +182,7 @@ async def test_dials_at_the_same_time_from_one_side_make_one_link(linked: Any) -
         assert [len(a.met), len(b.met), a.lost, b.lost] == [1, 1, [], []]
 
 
+@pytest.mark.sample(2)
 async def test_simultaneous_dials_settle_on_one_link(linked: Any, count: Any) -> None:
     chance = random.Random(3)
     for _ in range(count(25, 1_000)):
@@ -463,6 +464,7 @@ async def test_a_peer_that_is_restarted_where_it_listened_is_noticed(linked: Any
         assert (await a.manager.dial(proxy.address)).peer == other.manager.me
 
 
+@pytest.mark.sample(2)
 async def test_a_link_that_breaks_again_meanwhile_gets_one_connection(linked: Any) -> None:
     async with linked() as net:
         a, b, proxy = await net.pair()

@@ -89,6 +89,7 @@ async def keeping(net: Any, **options: Any) -> tuple[Any, Any, list[Sequence[mem
 # ---------------------------------------------------------------------------------------------------- what arrives
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("sizes", [[BIG], [300_000, 0, 1, 65, 1_000_000], [1_000] * 900, [3 << 20]])
 async def test_payloads_arrive_by_shared_memory(linked: Any, sizes: list[int]) -> None:
     payload = [b"head", *(random_bytes(size, seed) for seed, size in enumerate(sizes))]
@@ -210,6 +211,7 @@ async def test_one_write_reaches_many_readers(linked: Any) -> None:
 # ------------------------------------------------------------------------------------------------------- what is held
 
 
+@pytest.mark.sample(2)
 async def test_a_segment_is_used_again_once_the_reader_has_let_go(linked: Any) -> None:
     async with linked() as net:
         a, _, kept = await keeping(net)
@@ -314,6 +316,7 @@ async def test_unused_memory_is_given_up_on_both_sides(linked: Any, quick: LinkL
 # ---------------------------------------------------------------------------------------------------- cuts and losses
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("seed", range(3))
 async def test_cut_connections_lose_double_and_reorder_nothing(linked: Any, seed: int) -> None:
     chance = random.Random(seed)
@@ -332,7 +335,7 @@ async def test_cut_connections_lose_double_and_reorder_nothing(linked: Any, seed
     assert all(payload[1] == bytes([i]) * len(payload[1]) for i, (_, payload) in enumerate(b.received))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(14)
 @pytest.mark.parametrize("side", ["writer", "reader"])
 @pytest.mark.parametrize("segments", [64, 2])
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 5, 8, 12, 20])
@@ -380,7 +383,7 @@ async def test_a_link_that_has_ended_holds_no_memory_by_what_it_would_have_sent(
         assert link.ended and lane.lost
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("seed", range(4))
 async def test_whatever_happens_all_arrives_once_in_order_and_stays_what_it_is(linked: Any, seed: int) -> None:
     chance = random.Random(seed)
@@ -496,6 +499,7 @@ async def test_the_leases_of_a_lost_peer_are_freed(linked: Any) -> None:
         kept.clear()
 
 
+@pytest.mark.sample(2)
 async def test_many_links_leave_nothing(linked: Any) -> None:
     async with linked() as net:
         b = await net.node("b")
