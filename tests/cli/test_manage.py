@@ -312,6 +312,7 @@ def test_a_run_is_stopped_in_good_order(rolecall: Rolecall, state: Path, adding:
     assert (last["event"], last["terminal"]) == ("finished", True)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("class_", "engine", "problem", "code"),

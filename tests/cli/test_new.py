@@ -16,6 +16,7 @@ SOME_PROJECTS = [("fedavg", "torch"), ("dpsgd", "numpy"), ("ssp", "numpy")]
 FILES = ["README.md", "app.py", "data.py", "model.py", "pytest.ini", "roles.py", "test_app.py"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.integration
 @pytest.mark.may_block("it waits for another process")
 @pytest.mark.parametrize(("like", "library"), ALL_PROJECTS if SOAK else SOME_PROJECTS)

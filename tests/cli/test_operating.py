@@ -176,6 +176,7 @@ def test_a_closed_terminal_ends_a_run_with_a_summary(start, engine):
     assert json.loads(read_record("summary.json"))["status"] == "stopped"
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("engine", ["local", "processes"])
 def test_a_role_may_print_between_the_closing_of_the_terminal_and_its_signal(start, unbuffered, engine):

@@ -145,6 +145,7 @@ def test_warnings_alone_are_shown_unless_more_is_asked_for(run: Run, tmp_path: P
     assert "was asked" not in done.out
 
 
+@pytest.mark.sample(2)
 @pytest.mark.integration
 @pytest.mark.parametrize("closed", [">&-", "<&- >&- 2>&-"])
 def test_closed_standard_streams(closed: str, tmp_path: Path) -> None:
@@ -342,6 +343,7 @@ def test_without_matplotlib_there_is_a_hint_and_no_plot(
     assert done.err.endswith("pip install 'rolecall[plots]'\n")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.integration
 @pytest.mark.parametrize(("rounds", "state"), [(500, "Counter"), (2, "Heavy")])
 def test_a_run_that_can_be_recorded_no_longer_is_an_error_that_names_its_directory(
@@ -398,6 +400,7 @@ def test_a_run_that_one_failed_write_has_stopped_keeps_its_results(run, tmp_path
     assert {"model.safetensors", "summary.json"} <= set(os.listdir(only_run(tmp_path)))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
 @pytest.mark.parametrize(("format", "is_stderr_full"), [("text", False), ("jsonl", True)])

@@ -73,6 +73,7 @@ def adamw() -> TorchModel:
     return TorchModel(nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Linear(5, 3)), optimizer="adamw")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.integration
 @pytest.mark.parametrize("architecture", [scaffold, fednova])
 def test_every_engine_gives_the_same_bits_with_any_optimizer(architecture: Any) -> None:

@@ -235,6 +235,7 @@ def test_fedprox_says_which_models_it_takes() -> None:
 # ---------------------------------------------------------------------------------------------- engines
 
 
+@pytest.mark.sample(3)
 @pytest.mark.integration
 @pytest.mark.parametrize("build", [fedprox.app, fedsgd.app, hfl.app])
 def test_every_engine_gives_the_same_bits(build: Any) -> None:

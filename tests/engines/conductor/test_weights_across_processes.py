@@ -25,6 +25,7 @@ def make(is_frozen=True, scale=1.0):
     return net
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("builder", "model", "options", "warnings"),
     [

@@ -382,6 +382,7 @@ def nobody_listens_off_loopback() -> None:
     assert len(ports) >= 2
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
 async def test_a_node_that_is_ended_ends_the_run(
     plain: Any, secret_file: Path, monkeypatch: pytest.MonkeyPatch, how: signal.Signals

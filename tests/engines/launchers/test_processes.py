@@ -425,6 +425,7 @@ def gone(pids: list[int]) -> bool:
     return not alive
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -signal.SIGKILL), (signal.SIGHUP, 5)])
 def test_nothing_outlives_a_parent_that_is_ended(running: Any, number: int, code: int) -> None:
     process, children = running(toy(waits=True))

@@ -86,6 +86,7 @@ def rounds_of(history: rc.History) -> list[Any]:
     return [round for round in rounds if round > (history.resumed_round or 0)]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.integration
 @pytest.mark.parametrize("engine", ["local", "sim", "processes"])
 def test_a_run_that_is_killed_as_a_whole_goes_on_to_the_same_end(

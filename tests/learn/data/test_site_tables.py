@@ -60,6 +60,7 @@ def test_engines_give_the_same_result(engine):
     assert rc.run_sync(other.app).digest == local.digest
 
 
+@pytest.mark.sample(3)
 @pytest.mark.integration
 @pytest.mark.parametrize("workers", [1, "each"])
 @pytest.mark.parametrize("scale", [None, (0, 1)], ids=["summarizing", "encoding"])
