@@ -153,12 +153,9 @@ def demo(session: nox.Session) -> None:
 
 @nox.session
 def tests(session: nox.Session) -> None:
-    """Run the linters, the type checkers, the import contracts and the tests that need only one process."""
+    """Run the linters, the import contracts and the tests that need only one process."""
     environment = developers(session)
-    with ThreadPoolExecutor() as pool:  # each checker uses one core
-        checks = [pool.submit(check, environment) for check in (check_style, run_mypy, run_pyright)]
-    for check in checks:
-        check.result()
+    check_style(environment)
     environment.run("python", "-m", "pytest", *PARALLEL, "-m", "not integration", *session.posargs)
 
 
@@ -229,8 +226,10 @@ def lint(session: nox.Session) -> None:
 def types(session: nox.Session) -> None:
     """Check types with mypy, and the public API with pyright."""
     environment = developers(session)
-    run_mypy(environment)
-    run_pyright(environment)
+    with ThreadPoolExecutor() as pool:  # each checker uses one core
+        checks = [pool.submit(check, environment) for check in (run_mypy, run_pyright)]
+    for check in checks:
+        check.result()
 
 
 @nox.session
