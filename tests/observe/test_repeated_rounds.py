@@ -468,74 +468,41 @@ def test_a_routine_that_repeats_only_its_baseline_keeps_the_rounds_that_it_skips
     assert failed and {round for round, _ in history.curve("loss")} == {*range(7)}
 
 
-class Scorer(rc.Role):
-    @rc.service
-    async def score(self, round: int, value: int) -> None:
-        self.log(round=round, value=value)
-
-
-class Rounds(msgspec.Struct):
+class Steps(msgspec.Struct):
     done: int = 0
 
 
+class CountingWorker(rc.Role):
+    state = rc.State(Steps)
+
+    @rc.service
+    async def step(self) -> None:
+        self.state.done += 1
+        self.log(round=1, count=self.state.done)
+
+
 class MainDriver(rc.Role):
-    scorer: Scorer = rc.one()
-    state = rc.State(Rounds)
-    value: int = rc.option(1)
-    round_s: float = rc.option(1.0)
-    is_one_round: bool = rc.option(False)
+    worker: CountingWorker = rc.one()
+    state = rc.State(Steps)
 
     async def main(self) -> None:
         while self.state.done < 5:
             await self.safe_point()
-            step = self.state.done + 1
-            await self.scorer.score(*((1, step) if self.is_one_round else (step, self.value)))
-            await anyio.sleep(self.round_s)
+            await self.worker.step()
+            await anyio.sleep(1)
             self.state.done += 1
 
 
-def crash_a_driver(snapshot_every=100, driver=MainDriver, at_s=2.5, **drivers):
-    roles = {node: {"driver": rc.RoleSpec(driver, options)} for node, options in drivers.items()}
-    app = rc.App(
-        name="driven",
-        nodes={node: rc.NodeSpec() for node in (*drivers, "server")},
-        roles={**roles, "server": {"scorer": rc.RoleSpec(Scorer)}},
-        relationships={node: {"scorer": "server/scorer"} for node in drivers},
-    )
+def test_a_role_that_a_restarted_main_routine_calls_again_keeps_all_its_metrics():
+    """It is not rolled back, so its steps are new ones although their round is the same."""
+    roles = {"a": {"driver": rc.RoleSpec(MainDriver)}, "b": {"worker": rc.RoleSpec(CountingWorker)}}
+    nodes = dict.fromkeys(roles, rc.NodeSpec())
+    app = rc.App(name="driven", nodes=nodes, roles=roles, relationships={"a": {"worker": "b/worker"}})
 
     async def main():
-        restarting = rc.with_policy(app, "rerun", snapshot_every=snapshot_every)
-        async with rc.simulation(restarting, heartbeat_timeout_s=1) as sim:
-            sim.at(at_s).crash("a", for_s=2)
+        async with rc.simulation(rc.with_policy(app, "rerun", snapshot_every=100), heartbeat_timeout_s=1) as sim:
+            sim.at(2.5).crash("a", for_s=2)
             return await sim.finished()
 
     history = rc.simulate(main, seed=1)
-    assert history.lost_nodes
-    return [(each.values["round"], each.values["value"]) for each in history.metrics if "value" in each.values]
-
-
-def test_a_role_that_a_restarted_main_routine_drives_logs_each_round_once():
-    assert crash_a_driver(a={}) == [(round, 1) for round in range(1, 6)]
-
-
-def test_a_restarted_main_routine_keeps_the_metrics_from_before_its_snapshot():
-    assert crash_a_driver(1, a={"is_one_round": True}) == [(1, step) for step in range(1, 6)]
-
-
-def test_a_role_that_several_main_routines_drive_loses_no_metric():
-    logged = crash_a_driver(a={}, b={"value": 2, "round_s": 4.0})
-    assert [round for round, value in logged if value == 2] == [1, 2, 3, 4, 5]
-    assert {round for round, value in logged if value == 1} == {1, 2, 3, 4, 5}
-
-
-class DriverWithoutSafePoints(MainDriver):
-    async def main(self) -> None:
-        while self.state.done < 5:
-            await self.scorer.score(1, self.state.done + 1)
-            self.state.done += 1
-            await anyio.sleep(self.round_s)
-
-
-def test_a_main_routine_that_continues_from_a_periodic_snapshot_replaces_no_metric():
-    logged = crash_a_driver(driver=DriverWithoutSafePoints, at_s=12.0, a={"round_s": 4.5})
-    assert logged == [(1, step) for step in range(1, 6)]
+    assert [each.values["count"] for each in history.metrics if "count" in each.values] == [*range(1, 3 + 5 + 1)]

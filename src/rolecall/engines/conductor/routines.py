@@ -70,7 +70,6 @@ class Routines:
         """
         started = calls(self._run.app)
         self._tasks = tasks
-        self.snapshots.drivers.update(self._mains, (call.call for call in started))
         self._run.observers.append(self._run.outcome.observe)
         self.deployer.open(tasks)
         if self._run.policies.any_restarts:
@@ -189,13 +188,10 @@ class Routines:
         if self._checkpointer is not None:
             self._checkpointer.note_late(mains)
         self._mains.update(dict.fromkeys(mains, node))
-        self.snapshots.drivers.update(mains)
         self._hung.difference_update(roles)
         for role in roles if mains else ():
             is_at_safe_point = self.snapshots.get_saved_round(f"{role}.main") is not None
-            goes_back = is_at_safe_point and role in self.supervisor.outages
-            driven = self.snapshots.list_driven(role, roles) if goes_back else []
-            self._run.repeats.restart(role, (), [role, *driven], is_at_safe_point=is_at_safe_point)
+            self._run.repeats.restart(role, (), [role], is_at_safe_point=is_at_safe_point)
         self.snapshots.warn_of_restart(role for role in roles if role in self.supervisor.outages)
         self.supervisor.note_return(node, roles)
         await self._members.agent(node).start_mains(mains)

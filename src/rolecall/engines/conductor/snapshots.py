@@ -71,8 +71,6 @@ class SnapshotKeeper:
         self._late: set[str] = set()
         """The nodes whose snapshots have missed a safe point; they are not asked again until these have arrived."""
         self._waits = 0
-        self.drivers: set[str] = set()
-        """Every start call, and every role whose main routine has begun."""
 
     def release(self) -> None:
         """Drop the snapshots, which the engine's reference cycles would keep after the run."""
@@ -167,15 +165,8 @@ class SnapshotKeeper:
         else:  # without the roles that have moved away
             self._covered_by[routine] = set(own)
         self._rounds[routine] = before + rounds
-        self._run.repeats.commit([*own, *self.list_driven(role, own)])
+        self._run.repeats.commit(own)
         return True
-
-    def list_driven(self, role: RoleId, besides: Collection[RoleId]) -> list[RoleId]:
-        """Return the other roles with recent metrics if a role's main routine is the only routine of the run.
-
-        Beside other routines, a metric of the same round may be new, and must not replace an earlier one.
-        """
-        return [each for each in self._run.repeats.roles if each not in besides] if self.drivers == {role} else []
 
     async def _list_unsettled(self, node: str, routine: str, is_start_call: bool) -> set[RoleId]:
         """Return the roles of a node that another routine saves at its own safe points, and may be changing now."""
