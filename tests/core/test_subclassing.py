@@ -218,6 +218,14 @@ class CalmAgain(Shouter):
     greet, count = Greeter.greet, Greeter.count
 
 
+class Calming:
+    greet, count = Greeter.greet, Greeter.count
+
+
+class Calmed(Calming, Shouter):
+    pass
+
+
 class Listener(rc.Role):
     other: Greeter = rc.one()
 
@@ -226,8 +234,9 @@ class Listener(rc.Role):
             self.log(text=await self.other.greet(), total=sum([number async for number in numbers]))
 
 
-def test_assigning_a_base_class_channel_undoes_an_override():
-    roles = {"a": {"listener": rc.RoleSpec(Listener), "other": rc.RoleSpec(CalmAgain)}}
+@pytest.mark.parametrize("role", [CalmAgain, Calmed])
+def test_assigning_a_base_class_channel_undoes_an_override(role):
+    roles = {"a": {"listener": rc.RoleSpec(Listener), "other": rc.RoleSpec(role)}}
     history = rc.run_sync(rc.App(name="calm", nodes={"a": rc.NodeSpec()}, roles=roles), engine="sim")
     assert (history.last("text"), history.last("total")) == ("hello", 1)
 

@@ -67,16 +67,19 @@ def _keep_channels(cls: type) -> None:
                 declare(name, value.overridden(value.handler))
             elif isinstance(inherited, Channel):
                 _warn_of_changed_options(f"{cls.__name__}.{name}", value.options, inherited.options)
-        elif isinstance(inherited, Channel) and isinstance(value, Unbound | UnboundStream):  # `train = Trainer.train`
-            declare(name, inherited.overridden(value.channel.handler))
         elif isinstance(inherited, Channel) and callable(value):
-            declare(name, inherited.overridden(value))
+            declare(name, inherited.overridden(_get_handler(value)))
     for base in cls.__mro__[1:] if len(cls.__bases__) > 1 else ():  # a mixin does not inherit what it overrides
         for name, inherited in vars(base).items():
             if isinstance(inherited, Channel):
-                value = next(vars(each)[name] for each in cls.__mro__ if name in vars(each))
+                value = _get_handler(next(vars(each)[name] for each in cls.__mro__ if name in vars(each)))
                 if inspect.iscoroutinefunction(value) or inspect.isasyncgenfunction(value):
                     declare(name, inherited.overridden(value))
+
+
+def _get_handler(member: Any) -> Any:
+    """Return the function of `Trainer.train`, which a class assigns to undo an override; any other member as it is."""
+    return member.channel.handler if isinstance(member, Unbound | UnboundStream) else member
 
 
 def _warn_of_changed_options(where: str, own: ChannelOptions, inherited: ChannelOptions) -> None:
