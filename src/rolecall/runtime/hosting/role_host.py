@@ -648,7 +648,7 @@ class RoleInstance(ElementOwner):
                 text = f"{name} lacks messages that were waiting at the snapshot"
                 cure = "For an exact rollback, put each message in the round that takes it"
                 self.node.log("warning", self.id, f"{text}. {cure}")
-            if later and not inbox.buffer.is_read_by_key:
+            if later and (inbox.declaration.key is None or inbox.buffer.is_read_by_key is False):
                 text = f"{name} still has messages that have arrived since the snapshot"
                 cure = "If the repeated round puts them again, take them by a key=, or call a service instead"
                 self.node.log("warning", self.id, f"{text}. {cure}")

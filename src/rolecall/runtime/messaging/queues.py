@@ -204,7 +204,7 @@ class BoundedQueue(Generic[M]):
         self._distant_turn = True
         self._reserved: dict[Callable[[bool], bool], _Announced] = {}
         self._reserved_bytes = self._saved = 0
-        self.is_read_by_key = False
+        self.is_read_by_key: bool | None = None  # None before the first read
 
     def __len__(self) -> int:
         return len(self._items)
@@ -366,7 +366,7 @@ class BoundedQueue(Generic[M]):
     async def _receive(
         self, key: Hashable, sources: Iterable[RoleId | None], alive: RequireAlive | None
     ) -> list[_Entry[M]]:
-        self.is_read_by_key |= key is not None
+        self.is_read_by_key = self.is_read_by_key or key is not None
         receipt: _Receipt[M] = _Receipt(key, sources)
         try:
             for source in list(receipt.taken):
@@ -421,6 +421,7 @@ class BoundedQueue(Generic[M]):
 
     def drain(self) -> list[tuple[RoleId, M]]:
         """Return and remove all there is, items that wait for room included."""
+        self.is_read_by_key = bool(self.is_read_by_key)
         drained = [*self._items, *self._parked]
         self._items.clear()
         self._bytes = 0
