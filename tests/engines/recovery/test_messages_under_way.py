@@ -148,7 +148,8 @@ class KeyedFeeder(Feeder):
 
 @pytest.mark.parametrize("fails_at", [1, 5])
 def test_inbox_with_keys_gives_the_undisturbed_result_after_a_rollback(fails_at, caplog):
-    app = make_app(rc.RoleSpec(KeyedFeeder, {"fails_at": fails_at}), KeyedStage, start="a/role.run")
+    FAILING.add(fails_at)
+    app = make_app(KeyedFeeder, KeyedStage, start="a/role.run")
     history = run(app, on_failure="rerun")
     assert len(history.failures) == 1 and history.states["b/role"].seen == [*range(16)]
     assert "batches still has" not in caplog.text
