@@ -215,3 +215,17 @@ def test_isolated_node_returns_although_its_role_was_waiting_for_a_restart(at_s,
     app = make_app(Hurried, Pausing, "wan", heartbeat_timeout_s=2)
     history, _ = simulate(app, lambda sim: sim.at(at_s).isolate("server", for_s=4))
     assert history.states["server/driver"].n == 9
+
+
+class LoggingStage(Stage):
+    async def step(self) -> int:
+        count = await super().step()
+        self.log(round=1, count=count)
+        return count
+
+
+def test_a_role_that_a_restarted_main_routine_calls_again_keeps_all_its_metrics(simulate):
+    """It is not rolled back, so its steps are new ones although their round is the same."""
+    app = rc.with_policy(make_app(rc.RoleSpec(Driver, {"rounds": 5}), LoggingStage), "rerun", snapshot_every=100)
+    history, _ = simulate(app, lambda sim: sim.at(6).crash("server", for_s=2), policy=None)
+    assert [each.values["count"] for each in history.metrics if "count" in each.values] == [*range(1, 3 + 5 + 1)]
