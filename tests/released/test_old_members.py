@@ -219,3 +219,8 @@ def test_other_old_arguments_may_be_given_by_position():
     assert etree.ETreeCoordinator(20, 5, 3).cluster == {"steps": 3}
     assert etree.Relocated(20, 5, {"steps": 4}).cluster == {"steps": 4}
     assert hfl.Cell(2, 0.1, 3).quorum == 3
+
+
+def test_on_failed_may_be_given_by_position():
+    app = rc.App(name="old", nodes={"a": rc.NodeSpec()})
+    assert rc.NodeRole(app, print)._on_failed is print
