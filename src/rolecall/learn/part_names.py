@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import difflib
-import inspect
 from typing import Any, Final
 
 from rolecall.core.call_text import means_none
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.protocols import conforms
+from rolecall.core.user_classes import warn_of_misspelled_hooks
 from rolecall.learn import merging
 from rolecall.learn.codecs.text import Makers, build
-from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives, overrides
+from rolecall.learn.objectives import Objective, ProximalTerm, list_objectives
 from rolecall.learn.transforms import STAGES, ClipNorm, Scale, SignFlip, Transform
 
 _RULES: Final[Makers] = {
@@ -55,7 +54,7 @@ def read_objectives(given: object) -> list[Objective]:
     """Like `list_objectives`, but an objective may also be text."""
     items = list_objectives(_build_each(given, "objective", _OBJECTIVES, Objective))
     for each in items:
-        _warn_of_misspelled_methods(each, [name for name in _list_methods(Objective) if not overrides(each, name)])
+        warn_of_misspelled_hooks(type(each))
     return items
 
 
@@ -66,7 +65,7 @@ def read_transforms(given: object) -> tuple[Transform, ...]:
         if not isinstance(require_instance("transforms", each), Transform):
             hint = "Give a list of instances of rolecall.learn.Transform, such as [ClipNorm(0.5)]"
             raise ConfigError("transforms", f"found {each!r}", hint=hint)
-        _warn_of_misspelled_methods(each, [stage for stage in STAGES if stage not in each.list_stages()])
+        warn_of_misspelled_hooks(type(each))
         if isinstance(each, ClipNorm):
             _warn_of_unchosen_stages(each)
     return tuple(items)
@@ -78,17 +77,6 @@ def _warn_of_unchosen_stages(clip: ClipNorm) -> None:
     if len(own) < len(STAGES) and (ignored := [stage for stage in own if stage not in clip.list_stages()]):
         cure = "Move it to a transform of its own, or change on="
         warn_once(f"{type(clip).__name__}.{ignored[0]} is not called, since on={clip.on!r}. {cure}.")
-
-
-def _warn_of_misspelled_methods(part: object, unused: list[str]) -> None:
-    """Warn of each method whose name is almost that of one of the `unused` hooks."""
-    for name in _list_methods(type(part)):
-        if name not in unused and (meant := difflib.get_close_matches(name, unused, n=1, cutoff=0.85)):
-            warn_once(f"{type(part).__name__}.{name} is not a method that rolecall calls. Did you mean {meant[0]!r}?")
-
-
-def _list_methods(cls: type) -> list[str]:
-    return [name for name in dir(cls) if not name.startswith("_") and inspect.isfunction(getattr(cls, name, None))]
 
 
 def _build_each(given: object, kind: str, classes: Makers, protocol: type) -> list[Any]:

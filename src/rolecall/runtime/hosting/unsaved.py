@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Iterator
-from types import CodeType, FunctionType
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec import Struct
@@ -12,11 +11,11 @@ from msgspec.structs import astuple
 
 from rolecall.core.attributes import Marks, find_changed, mark_attributes
 from rolecall.core.caching import cache_in_class
-from rolecall.core.channels import Channel
 from rolecall.core.declarations import declarations, find_declaring_class
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role, State
+from rolecall.core.user_classes import list_used_names
 from rolecall.runtime.hosting.contents import find_parts, is_module
 
 
@@ -76,15 +75,6 @@ def _list_unsaved(cls: type[Role]) -> dict[str, str]:
         name: base.__name__
         for base in own
         for member in vars(base).values()
-        for name in _list_names(member.handler if isinstance(member, Channel) else member)
+        for name in list_used_names(member)
         if name not in declared and not isinstance(inspect.getattr_static(cls, name, None), State)
     }
-
-
-def _list_names(code: object) -> Iterator[str]:
-    if isinstance(code, FunctionType):
-        code = getattr(inspect.unwrap(code), "__code__", None)
-    if isinstance(code, CodeType):
-        yield from code.co_names
-        for constant in code.co_consts:
-            yield from _list_names(constant)
