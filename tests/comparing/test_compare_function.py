@@ -169,6 +169,14 @@ def test_an_option_that_packaged_builders_each_define_needs_a_name():
         compare(["hfl", "etree"], clients=4, steps=(2,))
 
 
+def test_mu_is_shared_only_among_builders_in_which_it_means_the_same():
+    with pytest.raises(ConfigError, match=r"fedprox, moon each have an option 'mu'.*fedprox:mu"):
+        compare(["fedprox", "moon"], mu=0.01)
+    shared = compare(["fedprox", "fedbuff"], rounds=5, mu=2)
+    named = compare(["fedprox", "fedbuff"], rounds=5, options={"fedprox": {"mu": 2}, "fedbuff": {"mu": 2}})
+    assert final_points(shared) == final_points(named)
+
+
 def test_epsilon_stands_beside_the_accuracy():
     privacy = "central(1, noise_seed=0)"
     contenders = {"plain": fedavg.app, "private": partial(fedavg.app, privacy=privacy)}

@@ -46,7 +46,7 @@ SHARED_MEANING: Final = frozenset(
         *COMMON_WORDS,
         *declared_options(CommonSettings),
         *("rounds", "lr", "batch_size", "quorum", "deadline_s", "min_clients", "min_clients_wait_s"),
-        *("mu", "topology", "sharing", "data.dataset", "data.partition"),
+        *("topology", "sharing", "data.dataset", "data.partition"),
     }
 )
 """Options that mean the same in every packaged builder that has them."""
@@ -171,7 +171,7 @@ def warn_of_demo_settings(built: Collection[tuple[Variant, Mapping[str, Any]]], 
         values = {key: value for key, value in parameters.items() if value is not None}
         if values.keys() & {"local_steps", "budget_s"}:
             values.pop("epochs", None)  # it then has no effect
-        keys = sorted((SHARED_MEANING & values.keys()) - _offered(own.contender, work, own.options).keys())
+        keys = sorted(({*SHARED_MEANING, "mu"} & values.keys()) - _offered(own.contender, work, own.options).keys())
         for demo in demos:
             offered = _offered(demo.contender, work, demo.options)
             unasked = (key for key in keys if key in demo.contender.defaults and key not in demo.options)
@@ -231,6 +231,12 @@ def _split_by_name(given: Mapping[str, Any], names: Sequence[str]) -> tuple[dict
     return general, own
 
 
+def _find_meaning(builder: Any, key: str) -> object:
+    """Return something that is equal for packaged builders which share the declaration of an option."""
+    declared = builder.architecture.keywords.get(key) if hasattr(builder, "architecture") else None
+    return builder if declared is None else declared.doc
+
+
 def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
     """Return the contenders that an option without a name is for.
 
@@ -256,8 +262,9 @@ def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
         hint = suggest_options(key, known)
         raise ConfigError(f"{key}={describe(value)}", f"{who} no parameter or option {key!r}", hint=hint)
     names = [contender.name for contender in takers]
-    packaged = {getattr(each.builder, "func", each.builder) for each in takers}
-    if not is_shared and sum(map(is_packaged, packaged)) > 1:
+    builders = {getattr(each.builder, "func", each.builder) for each in takers}
+    meanings = {_find_meaning(builder, key) for builder in builders if is_packaged(builder)}
+    if not is_shared and len(meanings) > 1:
         problem = f"{', '.join(names)} each have an option {key!r}, with meanings that may differ"
         raise ConfigError(key, problem, hint=f"Name the contender: {names[0]}:{key}, or {','.join(names)}:{key}")
     if len(takers) < len(built):
