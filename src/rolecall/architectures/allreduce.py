@@ -39,6 +39,7 @@ from rolecall.architectures.base.training.local import copy_states, restore_stat
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.core.errors import summary_of
 from rolecall.core.groups import Late
+from rolecall.core.notices import warn_once
 from rolecall.core.options import Configurable, with_default
 from rolecall.learn import lr_at
 
@@ -175,6 +176,11 @@ class AllReduceWorker(RejoiningReplica):
 
     def _list_model_needs(self) -> list[ModelNeed]:
         return [GRADIENTS]
+
+    async def setup(self) -> None:
+        await super().setup()
+        if self.local_steps != 1 and not has_own_hook(type(self), "step", "gradient"):
+            warn_once(f"local_steps={self.local_steps} has no effect, since a round is one step. Use prsgd.")
 
     @rc.task
     async def step(self, round: int) -> None:

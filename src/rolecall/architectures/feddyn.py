@@ -31,6 +31,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import Objective, ObjectiveContext, Update, WeightedMean
 from rolecall.learn.codecs import ErrorFeedback, Lossless, Uncompressed
 from rolecall.learn.model import NO_TENSORS, STATE
+from rolecall.learn.part_names import read_objectives
 
 if TYPE_CHECKING:
     from torch import nn
@@ -162,6 +163,9 @@ class DynamicCoordinator(Coordinator):
 
 
 def _assemble(build: Build) -> rc.App:
+    if any(isinstance(each, DynamicRegularizer) for each in read_objectives(build["objective"])):
+        problem = "feddyn already has a DynamicRegularizer, and a second one would count each change twice"
+        raise rc.errors.ConfigError("objective", problem, hint="Remove it, and give alpha=")
     plain = fedavg.assemble_variant(build, {"rule": rc.ElementSpec(WeightedMean, options={"weighting": "equal"})})
     for word in filter(build.get, ("transforms", "rule")):
         logger.warning(_ALTERED, word, "Remove it, or use fedprox")

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec import structs
+
+from rolecall.app.spec import App, ElementSpec, RoleSpec, with_fields
 from rolecall.app.values import ReferenceWithDefault, plain
 from rolecall.core.errors import ConfigError
 
@@ -32,6 +35,22 @@ class BuilderParameters:
                 self.values[name] = plain(value)
                 found[name] = ReferenceWithDefault.to(name, plain(value))
         return found
+
+
+def fix_parameter(app: App, name: str) -> App:
+    """Return an application whose elements have the value of a parameter, which `--set` can then no longer change."""
+    parameters = dict(app.parameters)
+    value, reference = parameters.pop(name), f"${{{name}}}"
+
+    def fix(spec: ElementSpec) -> ElementSpec:
+        keys = [key for key, each in spec.options.items() if isinstance(each, str) and each == reference]
+        return structs.replace(spec, options={**spec.options, **dict.fromkeys(keys, value)}) if keys else spec
+
+    def fix_role(spec: RoleSpec) -> RoleSpec:
+        return structs.replace(spec, elements={key: fix(each) for key, each in spec.elements.items()})
+
+    roles = {nodes: {key: fix_role(spec) for key, spec in specs.items()} for nodes, specs in app.roles.items()}
+    return with_fields(app, roles=roles, parameters=parameters)
 
 
 def _is_plain(value: Any) -> bool:

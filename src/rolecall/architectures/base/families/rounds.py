@@ -8,7 +8,7 @@ from typing import Any
 
 import rolecall as rc
 from rolecall.architectures.base.building.architecture import Architecture, Build, extend_role, role_class
-from rolecall.architectures.base.building.parameters import require_kept_optimizer
+from rolecall.architectures.base.building.parameters import fix_parameter, require_kept_optimizer
 from rolecall.architectures.base.families.common import CommonSettings, finish, with_early_stopping
 from rolecall.architectures.base.families.elements import (
     WorkloadElements,
@@ -155,7 +155,11 @@ def assemble_rounds(build: Build, aggregation: Mapping[str, rc.ElementSpec] | No
     app = connect_clients(build, server, make_trainer(build, workload, coordinator), workload.clients)
     app = with_codecs(app, build.get("upload"), build.get("download"))
     check_parts(app)
-    return with_privacy(app, secure=build.get("secure"), privacy=build.get("privacy"))
+    app = with_privacy(app, secure=build.get("secure"), privacy=build.get("privacy"))
+    for name in ("upload", "download", "secure", "privacy"):  # each pair has become parameters as a whole
+        if name in build.architecture.refusals and name in app.parameters.keys() - build.parameters.values.keys():
+            app = fix_parameter(app, name)
+    return app
 
 
 ROUNDS = Architecture(
