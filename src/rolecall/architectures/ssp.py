@@ -14,8 +14,6 @@ from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.servers import GRADIENT_SERVERS
 from rolecall.architectures.base.server.clocks import Clocks
 from rolecall.architectures.base.server.gradients import BarrierServer
-from rolecall.architectures.base.tolerance import has_own_hook
-from rolecall.architectures.base.transforming import has_transforms
 
 __all__ = ("StaleSynchronousServer", "app")
 
@@ -38,11 +36,6 @@ class StaleSynchronousServer(BarrierServer, takes="rounds staleness lr quorum de
 
     def _has_barrier(self) -> bool:
         return self.staleness == 0
-
-    def _needs_fixed_order(self) -> bool:
-        # A transform may keep state. An override may go on without the slowest workers, which must not come first then.
-        is_changed = has_own_hook(type(self), "may_start", "candidates", "is_round_over", "after_job")
-        return self._has_barrier() and has_transforms(self, "on_server") and not is_changed
 
 
 SSP = GRADIENT_SERVERS.variant("ssp", coordinator=StaleSynchronousServer, defaults={"staleness": 3})

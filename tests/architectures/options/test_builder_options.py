@@ -201,7 +201,8 @@ def build_or_complain(name, option, /, **options):
         return str(error)
     finally:
         logger.removeHandler(log)
-    return next((text for record in log.buffer if "has no effect" in (text := record.getMessage())), app)
+    texts = (record.getMessage() for record in log.buffer)
+    return next((text for text in texts if option in text.rpartition("has no effect")[0]), app)  # not of another one
 
 
 def assert_no_parameter(app, option):

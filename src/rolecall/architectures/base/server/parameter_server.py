@@ -205,8 +205,6 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self.clocks = Clocks(self.progress.clocks)
         self._members: tuple[rc.RoleId, ...] = ()
         self._busy_limits = {}
-        self._turns: dict[rc.RoleId, None] = {}  # the next worker is the last
-        self._early: dict[rc.RoleId, _Arrival] = {}
         waiting = [(who, each) for who, each in self.progress.excluded.items() if each.until > self.state.round + 2]
         for worker, exclusion in waiting[:WARNINGS]:  # the user may have repaired it before resuming
             self.logger.warning("%s is excluded until round %d: %s", worker, exclusion.until, exclusion.why)
@@ -312,25 +310,11 @@ class ParameterServer(RoundCoordinator, ServerLink):
         result = replies[worker] if replies else replies.failures[worker]
         self._arrive.send_nowait(_Arrival(worker, result, exact, job.is_probe))
 
-    def _needs_fixed_order(self) -> bool:
-        """Return whether pushes are handled in the order of the workers' names; all must be for the same step."""
-        return False
-
-    async def _take_arrival(self) -> _Arrival:
-        turns, early = self._turns, self._early
-        if not turns and self._needs_fixed_order():
-            turns |= dict.fromkeys(sorted(self.clocks.busy, reverse=True))
-        while not (turns and next(reversed(turns)) in early):
-            if isinstance(arrival := await self._arrivals.receive(), Exception):
-                raise arrival
-            if arrival.worker not in turns or isinstance(arrival.result, Exception):  # a failure may cost the quorum
-                turns.pop(arrival.worker, None)
-                return arrival
-            early[arrival.worker] = arrival
-        return early.pop(turns.popitem()[0])
-
     async def _receive_next(self) -> None:
-        worker, result, pulled, is_probe = await self._take_arrival()
+        arrival = await self._arrivals.receive()
+        if isinstance(arrival, Exception):
+            raise arrival
+        worker, result, pulled, is_probe = arrival
         if not isinstance(result, Exception):
             result = await merging(self, self.params, self._validate, worker, result, pulled)
         if not isinstance(result, Exception) and result.values and not is_probe:
