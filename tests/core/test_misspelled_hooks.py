@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+
 import pytest
 
 import rolecall as rc
@@ -55,6 +57,27 @@ def test_an_extension_is_compared_with_the_role_that_it_extends(warnings_of):
     coordinator = rc.RoleSpec(fedavg.Coordinator, extensions=[Watching])
     expected = "Watching.after_rounds is not a method that rolecall calls. Did you mean 'after_round'?"
     assert warnings_of(fedavg, coordinator=coordinator) == [expected]
+
+
+def test_each_run_reports_it(warnings_of):
+    own = type("Own", (fedavg.Coordinator,), {"merge": do_nothing, "__module__": __name__})
+    assert [len(warnings_of(fedavg, coordinator=own)) for _ in range(2)] == [1, 2]
+
+
+def plain_decorator(function):
+    return lambda self: function(self)
+
+
+@pytest.mark.parametrize("decorator", [plain_decorator, functools.cached_property, classmethod, staticmethod])
+def test_a_call_in_a_decorated_method_counts_as_a_use(warnings_of, decorator):
+    class Decorated(fedavg.Coordinator):
+        merge = do_nothing
+
+        @decorator
+        def helper(self):
+            return self.merge
+
+    assert warnings_of(fedavg, coordinator=Decorated) == []
 
 
 def test_helpers_channels_and_handlers_are_not_reported(warnings_of):

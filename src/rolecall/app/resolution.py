@@ -24,6 +24,7 @@ from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.ids import RoleId
 from rolecall.core.role import Role
 from rolecall.core.signatures import accepted_classes
+from rolecall.core.user_classes import warn_of_misspelled_hooks
 from rolecall.runtime.hosting.context import Target
 from rolecall.runtime.hosting.elements import ElementSource, EncodedOption
 from rolecall.runtime.hosting.role_host import ResolvedRole
@@ -254,6 +255,7 @@ class RoleChecks:
     def __init__(self, app: App) -> None:
         self.classes: dict[str, Declarations] = {}
         self._search = tuple(app.import_from)
+        self._checked: set[type] = set()
         self._signatures: dict[int, tuple[Any, _Signature | None]] = {}  # with the function, which keeps its id
 
     def problems(self, spec: RoleSpec, role: str, path: KeyPath) -> Iterator[Problem]:
@@ -299,9 +301,13 @@ class RoleChecks:
             text = f"{base.__qualname__} is abstract: it does not implement {missing}"
             raise Problem((*path, "class"), text, "Use a subclass that does")
         try:
-            return declarations(whole)
+            declared = declarations(whole)
         except CallerError as error:
             raise Problem((*path, "class"), str(error)) from None
+        if whole not in self._checked:
+            self._checked.add(whole)
+            warn_of_misspelled_hooks(whole, declared.handlers)
+        return declared
 
     def _element(self, spec: ElementSpec, declared: ElementDeclaration, role: str, path: KeyPath) -> Iterator[Problem]:
         """Yield the problems of an element."""

@@ -19,7 +19,6 @@ from rolecall.core.randomness import is_packaged
 from rolecall.core.relationships import Relationship, RelationshipDeclaration, declared_relationships, named_marks
 from rolecall.core.role import Extension, Role, State, declared_state
 from rolecall.core.topics import Handles, Topic, check_conditions
-from rolecall.core.user_classes import warn_of_misspelled_hooks
 
 _HOOKS = ("setup", "main", "teardown")
 
@@ -65,7 +64,6 @@ def declarations(cls: type) -> Declarations:
     _check_signatures(found)
     _check_handlers(found)
     _warn_of_hidden_state(cls)
-    warn_of_misspelled_hooks(cls, found.handlers)
     return found
 
 

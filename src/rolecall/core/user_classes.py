@@ -5,6 +5,8 @@ from __future__ import annotations
 import difflib
 import inspect
 from collections.abc import Collection
+from contextlib import suppress
+from functools import cached_property
 from types import FunctionType
 
 from rolecall.core.annotations import list_codes
@@ -20,6 +22,22 @@ def list_used_names(member: object) -> list[str]:
     return [] if code is None else [name for each in list_codes(code) for name in each.co_names]
 
 
+def _list_functions(member: object) -> list[object]:
+    """Return a member, and the functions that it wraps as a descriptor or a decorator."""
+    if isinstance(member, property):
+        return [member.fget]
+    if isinstance(member, cached_property):
+        return [member.func]
+    if isinstance(member, classmethod | staticmethod):
+        return [member.__func__]
+    function = member.handler if isinstance(member, Channel) else member
+    found: list[object] = [function]
+    for cell in (function.__closure__ or ()) if isinstance(function, FunctionType) else ():
+        with suppress(ValueError):  # its variable has no value yet
+            found.append(cell.cell_contents)
+    return found
+
+
 def warn_of_misspelled_hooks(cls: type, handlers: Collection[str] = ()) -> None:
     """Warn of each method that the class never calls, and whose name is almost that of a hook which it inherits."""
     own = [(base, name, member) for base in cls.__mro__ if not is_packaged(base) for name, member in vars(base).items()]
@@ -29,8 +47,8 @@ def warn_of_misspelled_hooks(cls: type, handlers: Collection[str] = ()) -> None:
     hooks = [name for name in hooks if not name.startswith("_") and name not in overridden]
     used = {*packaged, *handlers}
     for _, name, member in own:
-        function = member.fget if isinstance(member, property) else member
-        used |= set(list_used_names(function)) - {name}  # a misspelled override calls super() by the same name
+        for function in _list_functions(member):
+            used |= set(list_used_names(function)) - {name}  # a misspelled override calls super() by the same name
     for base, name, member in own:
         is_unused = isinstance(member, FunctionType) and not name.startswith("_") and name not in used
         if is_unused and (meant := difflib.get_close_matches(name, hooks, n=1, cutoff=0.85)):
