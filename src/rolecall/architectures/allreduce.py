@@ -180,7 +180,7 @@ class AllReduceWorker(RejoiningReplica):
     async def setup(self) -> None:
         await super().setup()
         if self.local_steps != 1 and not has_own_hook(type(self), "step", "gradient"):
-            warn_once(f"local_steps={self.local_steps} has no effect, since a round is one step. Use prsgd.")
+            warn_once(f"allreduce: local_steps={self.local_steps} has no effect, since a round is one step. Use prsgd.")
 
     @rc.task
     async def step(self, round: int) -> None:

@@ -171,7 +171,7 @@ def warn_of_demo_settings(built: Collection[tuple[Variant, Mapping[str, Any]]], 
         values = {key: value for key, value in parameters.items() if value is not None}
         if values.keys() & {"local_steps", "budget_s"}:
             values.pop("epochs", None)  # it then has no effect
-        keys = sorted(({*SHARED_MEANING, "mu"} & values.keys()) - _offered(own.contender, work, own.options).keys())
+        keys = sorted((SHARED_MEANING & values.keys()) - _offered(own.contender, work, own.options).keys())
         for demo in demos:
             offered = _offered(demo.contender, work, demo.options)
             unasked = (key for key in keys if key in demo.contender.defaults and key not in demo.options)

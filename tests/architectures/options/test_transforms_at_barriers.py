@@ -62,9 +62,36 @@ def test_a_failed_worker_is_skipped():
     assert slow.final == fast.final and len(list_pushes(slow)) == 15
 
 
-def test_a_server_that_does_not_wait_for_all_gets_the_fastest_first():
-    class FirstTwo(ssp.StaleSynchronousServer):
-        def is_round_over(self):
-            return self.jobs_done >= 2
+def test_a_subclass_gets_the_fastest_first_and_a_warning(caplog):
+    used = []
 
-    assert list_pushes(run(SLOW_FIRST, 1, coordinator=FirstTwo)) == ["client4/trainer", "client3/trainer"]
+    class FirstTwo(ssp.StaleSynchronousServer):
+        async def on_update(self, worker, update, staleness):
+            if self.jobs_done <= 2:
+                used.append(worker.home)
+                await super().on_update(worker, update, staleness)
+
+    run(SLOW_FIRST, 1, coordinator=FirstTwo)
+    assert used == ["client4", "client3"]
+    assert sum("depends on the order of arrival" in text for text in caplog.messages) == 1
+
+
+class Halve(Transform):
+    def on_server(self, change, context):
+        return change * 0.5
+
+
+def test_a_transform_without_state_gets_each_gradient_as_it_arrives():
+    assert list_pushes(run(SLOW_FIRST, 1, transforms=[Halve()])) == [f"client{n}/trainer" for n in (4, 3, 2, 1)]
+
+
+class Spoil(Transform):
+    def on_client(self, change, context):
+        return change if context.client == "client1" or context.round == 1 else change * float("nan")
+
+
+def test_invalid_gradients_cost_the_quorum_without_a_wait_for_the_slowest():
+    with pytest.raises(rc.errors.ApplicationFailed, match="QuorumMissed") as failed:
+        run([1e-4, 1, 1, 1], transforms=[Spoil(), Smooth()])
+    one_round_s = run([1e-4, 1, 1, 1], 1).metrics[-1].time_s
+    assert failed.value.history.metrics[-1].time_s < 1.5 * one_round_s

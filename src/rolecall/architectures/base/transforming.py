@@ -188,6 +188,13 @@ def keeps_state(role: rc.Role, stage: Stage) -> bool:
     return isinstance(role, Transforming) and any(key.endswith(stage) for key in role.transform_state.tensors)
 
 
+def forget_state(role: rc.Role, stage: Stage) -> None:
+    """Remove what the transforms have kept in a stage."""
+    kept = cast(Transforming, role).transform_state
+    for key in [key for key in kept.tensors if key.endswith(stage)]:
+        del kept.tensors[key], kept.numbers[key]
+
+
 def require_transformed(role: rc.Role, *stages: Stage, reset: bool = False) -> None:
     """Raise `ConfigError` if a role has done work without the transforms of these stages, as an override can.
 

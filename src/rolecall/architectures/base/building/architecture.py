@@ -351,7 +351,7 @@ class Build:
         if name not in architecture.refusals:
             raise UnknownKeyword(self.name, name, [*self.defaults, *own])
         is_one_step = name == "local_steps" and getattr(architecture.roles["trainer"], name, None) == 1
-        is_empty = isinstance(value, list | tuple) and not value
+        is_empty = type(value) in (list, tuple) and not value
         if not (means_none(value) or is_empty or (is_one_step and _is_same(value, 1))):
             raise RefusedKeyword(self.name, name, architecture.refusals[name])
 

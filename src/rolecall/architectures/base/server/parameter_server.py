@@ -57,7 +57,7 @@ class ServerProgress(msgspec.Struct):
     optimizer_class: str = ""
 
 
-class _Arrival(NamedTuple):
+class Arrival(NamedTuple):
     worker: rc.RoleId
     result: Push | Exception
     pulled: Tensors | None = None  # codecs and transforms see a pushed model as its difference from this one
@@ -184,7 +184,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     async def run(self) -> None:
         """Run the remaining rounds, then cancel the unfinished jobs."""
         await self._prepare()
-        self._arrive, self._arrivals = anyio.create_memory_object_stream[_Arrival | Exception](math.inf)
+        self._arrive, self._arrivals = anyio.create_memory_object_stream[Arrival | Exception](math.inf)
         ended: BaseException | None = None
         with self._arrive, self._arrivals:
             async with anyio.create_task_group() as self._tasks:
@@ -303,22 +303,28 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self, worker: rc.RoleId, job: Job, pulled: PulledModel | None, exact: Tensors | None
     ) -> None:
         if worker not in self.trainers:
-            self._arrive.send_nowait(_Arrival(worker, _departure_of(worker)))
+            self._arrive.send_nowait(Arrival(worker, _departure_of(worker)))
             return
         called = self.trainers.only([worker]).within(quorum=0, deadline_s=self.deadline_s)
         replies = await called.call(PushWorker.work, pulled, job)
         result = replies[worker] if replies else replies.failures[worker]
-        self._arrive.send_nowait(_Arrival(worker, result, exact, job.is_probe))
+        self._arrive.send_nowait(Arrival(worker, result, exact, job.is_probe))
 
-    async def _receive_next(self) -> None:
+    async def _take_validated(self) -> Arrival:
         arrival = await self._arrivals.receive()
         if isinstance(arrival, Exception):
             raise arrival
-        worker, result, pulled, is_probe = arrival
+        worker, result, pulled, _ = arrival
         if not isinstance(result, Exception):
             result = await merging(self, self.params, self._validate, worker, result, pulled)
-        if not isinstance(result, Exception) and result.values and not is_probe:
-            result = await self._transform_received(worker, result, pulled)
+        return arrival._replace(result=result)
+
+    async def _take_transformed(self) -> tuple[rc.RoleId, Push | Exception]:
+        arrival = await self._take_validated()
+        return arrival.worker, await self._transform_received(arrival)
+
+    async def _receive_next(self) -> None:
+        worker, result = await self._take_transformed()
         clock = self.clocks[worker]
         self.clocks.finish(worker)  # after a failure too, so that a bad batch is not tried again
         self.jobs_done += 1
@@ -331,7 +337,10 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self._measured.append((worker, Update(NO_TENSORS, result.samples, result.loss, result.metrics)))
         await self.on_update(worker, result, staleness)
 
-    async def _transform_received(self, worker: rc.RoleId, push: Push, pulled: Tensors | None) -> Push | InvalidUpdate:
+    async def _transform_received(self, arrival: Arrival) -> Push | Exception:
+        worker, push, pulled, is_probe = arrival
+        if isinstance(push, Exception) or not push.values or is_probe:
+            return push
         start, is_gradient = (pulled or self.params) if self.receives == "model" else None, self.receives == "gradient"
         known: dict[str, Any] = {"round": self.state.round + 1, "samples": push.samples, "step": self.clocks[worker]}
         values = await transform_change(
