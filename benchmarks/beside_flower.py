@@ -3,7 +3,8 @@
     python benchmarks/beside_flower.py --flower OTHER/bin/python --pfl OTHER/bin/python
     python benchmarks/beside_flower.py --flower OTHER/bin/python --work mlp --clients 10
 
-OTHER is an environment with the same version of torch, and with flwr[simulation] or pfl.
+OTHER is an environment with the same version of torch, and with flwr[simulation] or pfl; for `mlp` also
+with scikit-learn.
 
 The clients hold equal partitions of Fashion-MNIST, or of scikit-learn's digits. In each round ten of them train a small
 convolutional network, or a perceptron, for an epoch in batches of 32; the server averages and tests the model. All
