@@ -18,7 +18,7 @@ from rolecall.architectures.base.server.gradients import BarrierServer
 from rolecall.architectures.base.server.parameter_server import Arrival
 from rolecall.architectures.base.server.worker import Push
 from rolecall.architectures.base.tolerance import is_packaged_role
-from rolecall.architectures.base.transforming import forget_state, keeps_state
+from rolecall.architectures.base.transforming import forget_state, has_transforms, keeps_state
 
 __all__ = ("StaleSynchronousServer", "app")
 
@@ -45,8 +45,10 @@ class StaleSynchronousServer(BarrierServer, takes="rounds staleness lr quorum de
 
     async def _take_transformed(self) -> tuple[rc.RoleId, Push | Exception]:
         """At a barrier, pass gradients to transforms with state in the order of the workers' names."""
-        if not self._has_barrier() or not is_packaged_role(self):  # a subclass may prefer the fastest workers
-            if self._has_barrier() and keeps_state(self, "on_server"):
+        if not (has_transforms(self, "on_server") and self._has_barrier()):
+            return await super()._take_transformed()
+        if not is_packaged_role(self):  # a subclass may prefer the fastest workers
+            if keeps_state(self, "on_server"):
                 warn_once(self, None, "in a subclass, the state of `on_server` depends on the order of arrival.")
             return await super()._take_transformed()
         if not self._early and not keeps_state(self, "on_server"):
