@@ -55,7 +55,7 @@ class Contender:
 
     def defaults_beside(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the demo's options, except those for which `options` have another unit or a role with a default."""
-        architecture, lengths = _architecture_of(self.builder), {"epochs", "local_steps"}
+        architecture, lengths = find_architecture(self.builder), {"epochs", "local_steps"}
         given = {key for key in options.keys() & {*lengths, "budget_s"} if read_option(key, options[key]) is not None}
         if architecture is None or not self.defaults:
             return dict(self.defaults)
@@ -216,7 +216,7 @@ def _call_without_refused(
 
 def _find_undeclared(builder: Callable[..., object], options: Mapping[str, Any]) -> list[str]:
     """Return the options that a builder without `**options` has no parameter for."""
-    if _architecture_of(builder) is None:  # else its signature lacks the options of a user's roles
+    if find_architecture(builder) is None:  # else its signature lacks the options of a user's roles
         with suppress(TypeError, ValueError):  # a signature that cannot be read
             parameters = signature_of(builder, follow_wrapped=False).parameters
             if all(parameter.kind is not parameter.VAR_KEYWORD for parameter in parameters.values()):
@@ -224,7 +224,8 @@ def _find_undeclared(builder: Callable[..., object], options: Mapping[str, Any])
     return []
 
 
-def _architecture_of(builder: Callable[..., object]) -> Architecture | None:
+def find_architecture(builder: Callable[..., object]) -> Architecture | None:
+    """Return the declaration of a packaged builder, or of a `partial` of one."""
     return getattr(getattr(builder, "func", builder), "architecture", None)
 
 
@@ -278,7 +279,7 @@ def _role_options(spec: RoleSpec) -> list[str]:
 
 def _builder_options(builder: Callable[..., Any]) -> dict[str, Any]:
     """Return the options that a builder declares, with their defaults where it states them."""
-    if (architecture := _architecture_of(builder)) is not None:
+    if (architecture := find_architecture(builder)) is not None:
         return {name: each.default for name, each in architecture.keywords.items()} | getattr(builder, "keywords", {})
     found: dict[str, Any] = {}
     with suppress(TypeError, ValueError, NameError):  # a signature or an annotation that cannot be read

@@ -26,7 +26,14 @@ from rolecall.architectures.base.families.elements import validated_shard
 from rolecall.architectures.base.families.model_checks import has_own_lr
 from rolecall.architectures.base.training.testers import HeldOutTester
 from rolecall.architectures.fedavg import WITHOUT_PRIVACY
-from rolecall.comparing.contenders import BuiltApp, Contender, call_builder, read_option, suggest_options
+from rolecall.comparing.contenders import (
+    BuiltApp,
+    Contender,
+    call_builder,
+    find_architecture,
+    read_option,
+    suggest_options,
+)
 from rolecall.comparing.precedence import Given, Source, choose_options, warn_of_replaced
 from rolecall.core.call_text import means_none
 from rolecall.core.declarations import combined, declarations
@@ -233,8 +240,8 @@ def _split_by_name(given: Mapping[str, Any], names: Sequence[str]) -> tuple[dict
 
 def _find_meaning(builder: Any, key: str) -> object:
     """Return something that is equal for packaged builders which share the declaration of an option."""
-    declared = builder.architecture.keywords.get(key) if hasattr(builder, "architecture") else None
-    return builder if declared is None else declared.doc
+    architecture = find_architecture(builder)
+    return architecture.keywords[key].doc if architecture and key in architecture.keywords else builder
 
 
 def _find_takers(key: str, value: Any, built: Sequence[BuiltApp]) -> list[str]:
