@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 from rolecall.app.population import sample_roles
 from rolecall.app.spec import App
+from rolecall.core.annotations import list_captured
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.wire.serialization.codec import encode
@@ -38,10 +39,7 @@ class Fingerprint(ObjectPacker):
 
     def entry_of(self, value: Any) -> list[Any]:
         if inspect.isfunction(value):
-            held = []
-            for cell in value.__closure__ or ():
-                with suppress(ValueError):  # its variable has no value
-                    held.append(cell.cell_contents)
+            held = list_captured(value)
             return [self.name_of(value), *self._all([held, value.__defaults__, value.__kwdefaults__])]
         if inspect.ismethod(value):
             return self._all([value.__func__, value.__self__])

@@ -11,6 +11,7 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, TypeVar
 
 _SCOPE, _GLOBALS = "__rolecall_scope__", "__rolecall_globals__"
@@ -202,6 +203,15 @@ def members_of(cls: type, kind: type[T]) -> dict[str, T]:
     """Return the members of a class that are of a kind, by name, those of the bases first."""
     members: dict[str, Any] = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
     return {name: value for name, value in members.items() if isinstance(value, kind)}
+
+
+def list_captured(function: types.FunctionType) -> list[Any]:
+    """Return the values in the closure of a function."""
+    found: list[Any] = []
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # its variable has no value yet
+            found.append(cell.cell_contents)
+    return found
 
 
 def list_codes(code: types.CodeType) -> Iterator[types.CodeType]:

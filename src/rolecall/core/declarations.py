@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from contextlib import suppress
 from types import FunctionType
 from typing import Any, cast
 
 import msgspec
 
-from rolecall.core.annotations import members_of, type_name
+from rolecall.core.annotations import list_captured, members_of, type_name
 from rolecall.core.caching import cache_in_class
 from rolecall.core.channels import Channel, Inbox
 from rolecall.core.elements import Element, ElementDeclaration, declared_elements
@@ -93,12 +92,10 @@ def _check_names(cls: type, members: dict[str, Any]) -> None:
 
 def _hides_declaration(function: FunctionType, name: str) -> bool:
     """Return whether a function is a wrapper of a channel or a handler that has been declared under this name."""
-    for cell in function.__closure__ or () if function.__name__ != name else ():
-        with suppress(ValueError):  # its variable has no value yet
-            held = cell.cell_contents
-            inner = held.handler if isinstance(held, Channel) else held if type(held) is FunctionType else None
-            if getattr(inner, "__name__", None) == name and (inner is not held or named_marks(held)):
-                return True
+    for held in list_captured(function) if function.__name__ != name else ():
+        inner = held.handler if isinstance(held, Channel) else held if type(held) is FunctionType else None
+        if getattr(inner, "__name__", None) == name and (inner is not held or named_marks(held)):
+            return True
     return False
 
 

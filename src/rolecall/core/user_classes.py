@@ -5,11 +5,10 @@ from __future__ import annotations
 import difflib
 import inspect
 from collections.abc import Collection
-from contextlib import suppress
 from functools import cached_property
 from types import FunctionType
 
-from rolecall.core.annotations import list_codes
+from rolecall.core.annotations import list_captured, list_codes
 from rolecall.core.channels import Channel
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
@@ -31,11 +30,7 @@ def _list_functions(member: object) -> list[object]:
     if isinstance(member, classmethod | staticmethod):
         return [member.__func__]
     function = member.handler if isinstance(member, Channel) else member
-    found: list[object] = [function]
-    for cell in (function.__closure__ or ()) if isinstance(function, FunctionType) else ():
-        with suppress(ValueError):  # its variable has no value yet
-            found.append(cell.cell_contents)
-    return found
+    return [function, *list_captured(function)] if isinstance(function, FunctionType) else []
 
 
 def warn_of_misspelled_hooks(cls: type, handlers: Collection[str] = ()) -> None:

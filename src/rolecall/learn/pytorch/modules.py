@@ -8,7 +8,6 @@ import dis
 import inspect
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial, update_wrapper
 from types import FunctionType, MethodType
 from typing import Any
@@ -17,6 +16,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from rolecall.core.annotations import list_captured
 from rolecall.core.errors import ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.python_internals import resolve_lazy
@@ -157,9 +157,7 @@ def _find_enclosed(function: FunctionType, owner: nn.Module) -> Iterator[nn.Para
     used: list[object] = [inspect.unwrap(function, stop=inspect.ismethod), *(function.__defaults__ or ())]
     steps = dis.get_instructions(function)  # `co_names` has the names of attributes too
     used += [resolve_lazy(function.__globals__.get(step.argval)) for step in steps if step.opname == "LOAD_GLOBAL"]
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # an empty cell
-            used.append(cell.cell_contents)
+    used += list_captured(function)
     for outer in [each for each in used if isinstance(each, nn.Module) and owner in each.modules()]:
         named = (*outer.named_children(), *outer.named_parameters(recurse=False))
         used = [each for each in used if each is not outer]
