@@ -13,13 +13,13 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, fedavg, fedbuff, gossip, local_only
+from rolecall.architectures import adpsgd, easgd, fedavg, fedbuff, gossip, local_only
 from rolecall.cli.compare import run_specs
 from rolecall.comparing import Comparison
 from rolecall.comparing.comparison import Amount
 from rolecall.comparing.workload import Workload
 from rolecall.errors import ConfigError
-from rolecall.learn import LogisticRegression, TorchModel
+from rolecall.learn import LogisticRegression, TorchModel, shard
 from rolecall.learn.data.loading import forget
 from rolecall.learn.privacy import CentralDP
 
@@ -34,6 +34,23 @@ def test_warning_for_a_builder_that_ignores_the_budget_of_rounds(caplog):
     compare([fedavg, pinned, "gossip", "asp"])
     [warning] = [each.message for each in caplog.records if "rounds instead of" in each.message]
     assert "pinned ran 3 rounds instead of 2" in warning
+
+
+def test_untrained_center_is_not_blamed_on_its_builder(caplog):
+    compare(["easgd"], options={"easgd": {"tau": 4}})
+    assert "no model was trained" in caplog.text
+    assert "rounds instead of" not in caplog.text
+
+
+@pytest.mark.parametrize("has_held_out", [False, True])
+def test_builders_do_not_warn_of_tests_that_the_comparison_makes(has_held_out, caplog):
+    parts = [shard("digits", "iid", index, 4) for index in range(4)]
+    data = [(parts[0], parts[1]), (parts[2], parts[3])] if has_held_out else parts[:2]
+    comparison = compare(["dpsgd", "easgd"], data=data, rounds=4)
+    assert all(row["accuracy"] > 0 for row in comparison.summary())
+    assert "tested" not in caplog.text
+    easgd.app(LogisticRegression, data)
+    assert "tested" in caplog.text
 
 
 @pytest.mark.parametrize(("test_samples", "warnings"), [(50, 1), (2_000, 0)])

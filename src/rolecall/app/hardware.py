@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import math
-from collections.abc import Generator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Mapping, Sequence
 from numbers import Real
 from typing import Any, Final, TypeAlias
 
@@ -15,6 +12,7 @@ from msgspec import structs
 from rolecall.app.spec import App, NodeSpec, with_fields
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import expand_range, order_as_listed, select
+from rolecall.core.notices import warn_unless_compared
 
 Devices: TypeAlias = str | float | Sequence[str | float]
 Networks: TypeAlias = str | Sequence[str]
@@ -23,19 +21,6 @@ UNIT_DEVICE: Final = "edge"
 """The device that a bare speed refers to."""
 SERVER_DEVICE: Final = "server"
 SERVER_NETWORK: Final = "lan"
-
-logger = logging.getLogger(__name__)
-_expects_server: Final = ContextVar("expects_server", default=True)
-
-
-@contextmanager
-def allow_no_server() -> Generator[None]:
-    """Within the block, `with_hardware` does not warn of a `server_network` that applies to no node."""
-    token = _expects_server.set(False)
-    try:
-        yield
-    finally:
-        _expects_server.reset(token)
 
 
 def with_hardware(
@@ -74,9 +59,9 @@ def with_hardware(
         if server_network is not None:
             others = {name for names in ranges.values() for name in names}.difference(members)
             lines |= dict.fromkeys(others, _read_server_network(server_network))
-            if not others and _expects_server.get():
-                text = "%s: server_network=%r has no effect, since every node is a client. Remove it, or set network=."
-                logger.warning(text, app.name, server_network)
+            if not others:
+                problem = f"server_network={server_network!r} has no effect, since every node is a client"
+                warn_unless_compared(f"{app.name}: {problem}. Remove it, or set network=.")
         nodes = {key: _set(nodes[key], "network", names, lines, SERVER_NETWORK) for key, names in ranges.items()}
     return with_fields(app, nodes=nodes)
 

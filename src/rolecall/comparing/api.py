@@ -351,7 +351,7 @@ def _count_test_samples(test: Any) -> int:
 
 def _warn_of_other_rounds(run: ComparedRun, rounds: float) -> None:
     last = run.points[-1] if run.points else None
-    if last and last.round is not None and last.epsilon is None and abs(last.round - rounds) >= 1:
+    if last and last.samples and last.round is not None and last.epsilon is None and abs(last.round - rounds) >= 1:
         text = "compare: %s ran %g rounds instead of %g. Let its builder take `rounds` and pass it on."
         logger.warning(text, run.name, last.round, rounds)
 

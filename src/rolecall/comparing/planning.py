@@ -13,7 +13,7 @@ from msgspec import structs
 
 from rolecall.app import importing
 from rolecall.app.expansion import expand
-from rolecall.app.hardware import allow_no_server, with_hardware
+from rolecall.app.hardware import with_hardware
 from rolecall.app.saved_objects import describe_function
 from rolecall.app.seeding import replace_elements
 from rolecall.app.spec import App, ElementSpec, RoleSpec, with_fields
@@ -38,6 +38,7 @@ from rolecall.comparing.precedence import Given, Source, choose_options, warn_of
 from rolecall.core.call_text import means_none
 from rolecall.core.declarations import combined, declarations
 from rolecall.core.errors import ConfigError, nearest
+from rolecall.core.notices import building_for_comparison
 from rolecall.core.options import declared_options
 from rolecall.core.randomness import is_packaged, seed_for
 from rolecall.learn import dataset_of, shard
@@ -203,7 +204,7 @@ def _check_unprotected(built: BuiltApp, keys: Sequence[str]) -> None:
             raise ConfigError(key, problem, hint=hint)
 
 
-@allow_no_server()
+@building_for_comparison()
 def _try_options(contender: Contender, work: SharedWork, first: Mapping[str, Any], last: Mapping[str, Any]) -> BuiltApp:
     """Build with both ends of a sweep: a builder that refuses an option accepts a neutral value, such as `none`."""
     built = call_builder(contender, work.model, work.data, _offered(contender, work, first))
@@ -293,7 +294,7 @@ def _offered(contender: Contender, work: SharedWork, options: Mapping[str, Any],
     return {**defaults, **shared, **contender.bound, **options, "seed": seed}
 
 
-@allow_no_server()  # all contenders get the same `server_network`
+@building_for_comparison()
 def build_application(variant: Variant, work: SharedWork, seed: int) -> App:
     """Return the expanded application of one run, with its testers.
 

@@ -1,15 +1,19 @@
-"""Warnings that all roles of a process would otherwise repeat in each round."""
+"""Warnings that are not always logged: repeats from the roles of a process, and advice that a comparison outdates."""
 
 from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final
 
 logger = logging.getLogger(__name__)
 _REMEMBERED: Final = 256
 _lock = threading.Lock()
 _logged: dict[str, None] = {}
+_is_compared: Final = ContextVar("is_compared", default=False)
 
 
 def warn_once(message: str, key: str | None = None) -> None:
@@ -30,3 +34,19 @@ def forget_warnings() -> None:
     """Let each warning be logged once more."""
     with _lock:
         _logged.clear()
+
+
+@contextmanager
+def building_for_comparison() -> Generator[None]:
+    """Mark the applications that are built within the block as contenders of a comparison."""
+    token = _is_compared.set(True)
+    try:
+        yield
+    finally:
+        _is_compared.reset(token)
+
+
+def warn_unless_compared(message: str) -> None:
+    """Log a warning about an application's tests or hardware, unless a comparison provides these for all contenders."""
+    if not _is_compared.get():
+        logger.warning("%s", message)
