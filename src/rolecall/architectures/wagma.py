@@ -183,8 +183,9 @@ class WAGMAWorker(Matchmaker, Peer, takes="rounds local_steps batch_size lr test
             return trained if mean is None else await self.merge(trained, mean, round)
         if not may_change:
             return await self.aggregator.reduce(trained, round)
-        while (roster := await self.ask_to_join(JoinRequest(round, 0, None, 1.0, "", round + 1))) == "wait":
-            pass
+        with self._waiting_for_group(request := JoinRequest(round, 0, None, 1.0, "", round + 1)):
+            while (roster := await self.ask_to_join(request)) == "wait":
+                pass
         if not isinstance(roster, Roster):  # too late for the global average
             return await self.catch_up(trained, round)
         self.finished_step = round

@@ -170,7 +170,10 @@ class ElasticAllReduce(PartReducer, Matchmaker):
     async def _attempt_until_done(self, mine: Tensors, request: JoinRequest) -> GroupAverage | None:
         failed = Counter[tuple[rc.RoleId, ...]]()
         while True:
-            verdict = await self.ask_to_join(request)
+            with self._waiting_for_group(request):
+                while (verdict := await self.ask_to_join(request)) == "wait":
+                    if failed and (average := await self._fetch_average(mine, request.step, failed)):
+                        return average
             if isinstance(verdict, Roster):
                 try:
                     return GroupAverage(await self._exchange_parts(mine, request.step, verdict), verdict.weights)
@@ -182,10 +185,8 @@ class ElasticAllReduce(PartReducer, Matchmaker):
                     failed[roles] += 1
                     if failed[roles] == ATTEMPTS:
                         raise self._explain_failure(request.step, error) from error
-            if failed:
-                with self._exchanging():
-                    if average := await self._fetch_average(mine, request.step, set[rc.RoleId]().union(*failed)):
-                        return average
+            if failed and (average := await self._fetch_average(mine, request.step, failed)):
+                return average
             if verdict == "late":
                 return None
 
@@ -335,16 +336,19 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         if self._exchange is not None and who in self._exchange.roster.weights:
             self._exchange.fail(_describe_loss(who))
 
-    async def _fetch_average(self, mine: Tensors, step: int, former: set[rc.RoleId]) -> GroupAverage | None:
+    async def _fetch_average(
+        self, mine: Tensors, step: int, failed: Iterable[Sequence[rc.RoleId]]
+    ) -> GroupAverage | None:
         """Return the result of a failed attempt from a member that has completed it, if there is one."""
         others = self.survivors.others.within(quorum=0, deadline_s=self.deadline_s, wait_for_transfers=True)
-        former = former.difference(self._list_unreachable())
-        steps = await present_among(others, former).call(ElasticAllReduce.tell_finished_step)
-        for who in [who for who, finished in steps.items() if finished == step]:
-            average = (await others.only([who]).call(ElasticAllReduce.recall_average, step)).get(who)
-            if average is not None and self.id in average.weights:
-                values = await merging(self, mine, lambda found: mine.replace(drop_frozen(found)), average.values)
-                return GroupAverage(values, average.weights)
+        former = set[rc.RoleId]().union(*failed).difference(self._list_unreachable())
+        with self._exchanging():
+            steps = await present_among(others, former).call(ElasticAllReduce.tell_finished_step)
+            for who in [who for who, finished in steps.items() if finished == step]:
+                average = (await others.only([who]).call(ElasticAllReduce.recall_average, step)).get(who)
+                if average is not None and self.id in average.weights:
+                    values = await merging(self, mine, lambda found: mine.replace(drop_frozen(found)), average.values)
+                    return GroupAverage(values, average.weights)
         return None
 
     @rc.service(concurrent=True, allow="survivors")

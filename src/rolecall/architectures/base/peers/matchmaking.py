@@ -15,6 +15,7 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, Literal, TypeVar
@@ -74,7 +75,8 @@ class Roster(msgspec.Struct, frozen=True):
     fractions: dict[rc.RoleId, float]
 
 
-Verdict = Roster | Literal["wait", "late"]
+Verdict = Roster | Literal["wait", "busy", "late"]
+"""The leader answers "busy" instead of "wait" while it has not asked to join the group itself."""
 
 
 @dataclass
@@ -108,10 +110,11 @@ class Matchmaker(Tolerant):
     _silent: tuple[int, set[rc.RoleId]] | None = None  # the leaders that have not answered in a step
     _joining_step: float = math.inf
     _leader: rc.RoleId | None = None  # the last that it has called
+    _is_leader_busy = False  # by its last verdict
     _is_exchanging = False  # also while it fetches the result of a failed attempt
     _round_trip_s = 0.0  # of the last report of progress
 
-    async def ask_to_join(self, request: JoinRequest) -> Verdict:
+    async def ask_to_join(self, request: JoinRequest) -> Roster | Literal["wait", "late"]:
         """Ask the leader once for a place in a group."""
         request = msgspec.structs.replace(request, unreachable=self._list_unreachable())
         self._joining_step = request.step
@@ -121,7 +124,18 @@ class Matchmaker(Tolerant):
             self._joining_step = math.inf
         if verdict == "late" and request.step <= self._desk.refused_step:  # the leader may not reach it, nor report it
             self.leave_out({self.id: rc.errors.RoleLost(self.id, self._desk.broken_links, "none")}, request.round)
-        return verdict
+        self._is_leader_busy = verdict == "busy"
+        return "wait" if verdict == "busy" else verdict
+
+    def _waiting_for_group(self, request: JoinRequest) -> AbstractContextManager[None]:
+        """Record repeated requests as one wait. Only the leader knows who is absent, so the others name only it."""
+
+        def list_missing() -> list[rc.RoleId]:
+            if self._leader == self.id:
+                return [who for who in self._list_absent(request) if who != self.id]
+            return [self._leader] if self._leader and self._is_leader_busy else []
+
+        return self.waiting_for(list_missing, request.round, "all-reduce")
 
     async def share_progress(self, step: int, amount: float) -> float:
         """Publish this member's progress towards a step, and return the total of all members.
@@ -305,7 +319,7 @@ class Matchmaker(Tolerant):
                 del tickets[caller]
                 return ticket.verdict
             await self._ask_absent(request, is_own=caller == self.id)
-        return "wait"
+        return "wait" if self._desk.is_waiting(self.id, request) else "busy"
 
     @property
     def _poll_s(self) -> float:
@@ -369,6 +383,10 @@ class Matchmaker(Tolerant):
     def _is_late(self, who: rc.RoleId, step: int) -> bool:
         return self._desk.has_missed(who, step) or (self.finished_step is not None and self.finished_step >= step)
 
+    def _list_absent(self, request: JoinRequest) -> list[rc.RoleId]:
+        desk, expected = self._desk, self._expect(request.among)
+        return [who for who in expected if not desk.is_waiting(who, request) and not desk.has_missed(who, request.step)]
+
     def _form_group(self, caller: rc.RoleId) -> float:
         """Form the group that a member waits for, if it is complete or due. Return when it is due."""
         desk = self._desk
@@ -383,7 +401,7 @@ class Matchmaker(Tolerant):
             desk.tickets[caller].decide("late")
             return math.inf
         ready = {who: desk.tickets[who] for who in expected if desk.is_waiting(who, request)}
-        absent = [who for who in expected if who not in ready and not desk.has_missed(who, request.step)]
+        absent = self._list_absent(request)
         if not ready or request.step <= desk.refused_step or self._list_unchecked(request.step, request.among):
             return math.inf
         due_s = self._find_due_time([ticket.since_s for ticket in ready.values()], len(ready) + len(absent))
