@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 import numpy as np
 
 from rolecall.core.errors import ConfigError
@@ -11,7 +13,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.base import Codec, Encoded, MalformedUpdate, encode_update
 from rolecall.learn.codecs.quantizers import ScaledSign
 from rolecall.learn.codecs.sparse import Sparsify
-from rolecall.learn.codecs.vectors import hold, plan_of
+from rolecall.learn.codecs.vectors import VectorPlan, hold, join_tensors, plan_of
 
 _INNER = "codec."  # precedes the names of the inner codec's state
 
@@ -99,3 +101,36 @@ class STC(ErrorFeedback):
 
     def __init__(self, fraction: float = 0.01) -> None:
         super().__init__(Sparsify(fraction, ScaledSign()))
+
+
+def regroup_states(
+    states: Mapping[str, Tensors],
+    model: Tensors,
+    before: Mapping[str, Sequence[str]],
+    after: Mapping[str, Sequence[str]],
+) -> tuple[dict[str, Tensors], bool]:
+    """Return the codec states for the parts of a model that is divided anew, and whether nothing has been lost.
+
+    `before` and `after` name the tensors of each part. A part that stays together keeps any state; of the others, only
+    residuals can follow their tensors.
+    """
+
+    def find_plan(names: Sequence[str]) -> VectorPlan:
+        return plan_of(model.select({name: name for name in names}).only("trained").spec)
+
+    keys = {tuple(names): key for key, names in after.items()}
+    found, residuals, is_whole = dict[str, Tensors](), list[Tensors](), True
+    for key, state in states.items():
+        names = tuple(before.get(key, ()))
+        if names in keys:
+            found[keys[names]] = state
+        elif list(state) == ["residual"] and state["residual"].shape == ((plan := find_plan(names)).size,):
+            residuals.append(plan.as_layers(state["residual"].astype(plan.dtype)))
+        else:
+            is_whole = False
+    for key, names in after.items():
+        if residuals and key not in found:
+            plan = find_plan(names)
+            zeros = plan.as_layers(np.zeros(plan.size, plan.dtype))
+            found[key] = hold(join_tensors([zeros, *residuals], zeros.spec).flat, "residual")
+    return found, is_whole

@@ -29,6 +29,7 @@ from rolecall.architectures.base.training.local import copy_states, restore_stat
 from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors
+from rolecall.learn.codecs.feedback import regroup_states
 from rolecall.learn.codecs.vectors import join_tensors
 from rolecall.learn.model import NO_TENSORS, scale_step, scales_with_lr
 
@@ -351,6 +352,8 @@ class ShardClient(rc.Extension, PushWorker):
         return await merging(self, largest, join_tensors, parts.values(), self._spec)
 
     async def _send(self, push: Push, job: Job, start: Tensors) -> Push:
+        if self.upload_codec is not None:
+            await self._regroup_codec_states(start, {"server": list(start)} if job.bypasses_shards else self._names)
         if job.bypasses_shards:
             return await super()._send(push, job, start)
         gradient = push.values.of_spec(start.spec, "the gradient")
@@ -362,6 +365,17 @@ class ShardClient(rc.Extension, PushWorker):
             parts[shard] = await self._encode_push(part, job, shard)
         await self.shards.only(parts).call_each(lambda shard: ParameterShard.push.bind(job.clock, parts[shard]))
         return structs.replace(push, values=NO_TENSORS, buffers=NO_TENSORS)
+
+    async def _regroup_codec_states(self, model: Tensors, receivers: Mapping[Any, list[str]]) -> None:
+        """Keep the codec's states with their tensors, which may have other receivers than in the last job."""
+        kept, names = self.training, {str(who): own for who, own in receivers.items() if own}
+        if kept.codecs and kept.codec_names != names:
+            # A checkpoint has no names if it is from a run without shards, or from an earlier release.
+            before = kept.codec_names or (names if kept.codecs.keys() == names.keys() else {"server": list(model)})
+            kept.codecs, is_whole = await merging(self, model, regroup_states, kept.codecs, model, before, names)
+            if not is_whole:
+                warn_once(self, None, "the tensors have other receivers now, so the state of its upload codec is reset")
+        kept.codec_names = names
 
 
 def assign_keys(spec: Spec, shards: Iterable[rc.RoleId]) -> dict[rc.RoleId, list[str]]:
