@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, etree, fedavg, fedsgd, hfl
+from rolecall.architectures import dpsgd, etree, fedavg, fedbuff, fedsgd, hfl, prsgd
 from rolecall.architectures.base import Trainer
 from rolecall.learn import MLP, LogisticRegression
 from rolecall.sim import device_for, network_for
@@ -39,6 +39,12 @@ def test_a_list_of_devices_is_repeated_in_the_order_of_the_data(name):
     found = hardware_by_data_index(app, 0)
     assert [device.flops_per_s for device, _ in found] == pytest.approx(([3e9, 0.6e9, 5e9] * 4)[:10])
     assert [line.up_bps for _, line in found] == [12e6, 0.768e6] * 5
+
+
+@pytest.mark.parametrize("builder", [fedavg, fedbuff, dpsgd, prsgd])
+@pytest.mark.parametrize(("used", "other"), [("epochs", "local_steps"), ("local_steps", "epochs")])
+def test_none_for_one_length_leaves_the_other(builder, used, other):
+    assert builder.app(MLP, "digits", **{used: 2, other: None}) == builder.app(MLP, "digits", **{used: 2})
 
 
 def test_a_server_has_its_own_device_and_line():

@@ -49,6 +49,7 @@ COMMON_WORDS: Final = (
     "privacy", "objective", "transforms",
 )  # fmt: skip
 """The keywords that every builder either applies or refuses with a reason."""
+_LENGTHS: Final = (("epochs", "local_steps"), ("local_steps", "epochs"))
 _READERS: Final = {"rule": read_rule, "optimizer": read_server_optimizer, "transforms": read_transforms}
 
 
@@ -214,6 +215,10 @@ class Build:
         self.defaults = {name: each.default for name, each in architecture.keywords.items()}
         self.parameters = BuilderParameters(self.name)
         self.given = {name: value for name, value in given.items() if name in self.defaults}
+        for used, other in _LENGTHS:  # None says that the other one applies, as when builders share their options
+            is_cleared = self.given.get(used) is not None and self.given.get(other, 1) is None
+            if is_cleared and type_of(other, architecture.keywords[other]) is int:
+                del self.given[other]
         self._used: set[str] = set()
         self.sites = self._read_sites()
         self.adopt_own_defaults()
@@ -226,7 +231,7 @@ class Build:
             for name in _READERS:
                 if name in values and is_packaged(architecture.keywords[name].owner):
                     values[name] = _READERS[name](values[name])
-        others = {name: value for name, value in given.items() if name not in self.given}
+        others = {name: value for name, value in given.items() if name not in self.defaults}
         own = {kind: self._route_to_own_role(kind, others) for kind in ROLE_KINDS if self.given.get(kind)}
         last = {name: value for values in own.values() for name, value in values.items()}
         for name in (name for name in others if name not in last):
@@ -294,7 +299,7 @@ class Build:
 
     def warn_of_two_lengths(self) -> None:
         """Warn of `epochs=1` beside `local_steps`, and the reverse, which a role cannot tell from its default."""
-        for used, ignored in ("epochs", "local_steps"), ("local_steps", "epochs"):
+        for used, ignored in _LENGTHS:
             if _is_same(self.given.get(ignored), 1) and self.given.get(used) and self.defaults[used] is None:
                 reason = f"{used}={self.given[used]} overrides it"
                 warn_of_no_effect(self.name, f"{ignored}=1", reason, "Give only one of them")
