@@ -121,9 +121,9 @@ def regroup_states(
     keys = {tuple(names): key for key, names in after.items()}
     found, residuals, is_whole = dict[str, Tensors](), list[Tensors](), True
     for key, state in states.items():
-        names = tuple(before.get(key, ()))
-        if names in keys:
-            found[keys[names]] = state
+        names = before.get(key, ())
+        if tuple(names) in keys:
+            found[keys[tuple(names)]] = state
         elif list(state) == ["residual"] and state["residual"].shape == ((plan := find_plan(names)).size,):
             residuals.append(plan.as_layers(state["residual"].astype(plan.dtype)))
         else:
