@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import anyio
 import numpy as np
 import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, dedloc, fedasync, fedat, fedavg, fedbuff, fedsgd, gossip, selsync, ssp
-from rolecall.architectures.base import GradientAggregator, LossSelector, ParameterShard
+from rolecall.architectures import adpsgd, dedloc, fedasync, fedat, fedavg, fedbuff, fedsgd, gossip, prsgd, selsync, ssp
+from rolecall.architectures.base import GradientAggregator, JoinRequest, LossSelector, ParameterShard, Roster
 from rolecall.learn import FedAvgM, Median, Objective, TrimmedMean
 from tests.architectures.small import MODEL, SEED, shares
 
@@ -21,6 +22,24 @@ def build(module, **options):
 
 def run(app):
     return rc.run_sync(app, engine="sim").final
+
+
+def test_override_of_join_group_sees_only_released_verdicts():
+    verdicts = set()
+
+    class SlowLeader(prsgd.RestartedWorker):
+        async def one_round(self, params, round):
+            await anyio.sleep(5 if self.id.home == "node1" else 0)
+            return await super().one_round(params, round)
+
+        @rc.service(concurrent=True, allow="members")
+        async def join_group(self, request: JoinRequest) -> Roster | str:
+            verdict = await super().join_group(request)
+            verdicts.add(verdict if isinstance(verdict, str) else Roster)
+            return verdict
+
+    run(build(prsgd, trainer=SlowLeader))
+    assert verdicts == {"wait", Roster}
 
 
 def test_an_aggregator_may_have_its_own_begin_round_and_end_round():

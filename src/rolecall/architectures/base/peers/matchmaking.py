@@ -75,8 +75,7 @@ class Roster(msgspec.Struct, frozen=True):
     fractions: dict[rc.RoleId, float]
 
 
-Verdict = Roster | Literal["wait", "busy", "late"]
-"""The leader answers "busy" instead of "wait" while it has not asked to join the group itself."""
+Verdict = Roster | Literal["wait", "late"]
 
 
 @dataclass
@@ -114,12 +113,12 @@ class Matchmaker(Tolerant):
     _is_exchanging = False  # also while it fetches the result of a failed attempt
     _round_trip_s = 0.0  # of the last report of progress
 
-    async def ask_to_join(self, request: JoinRequest) -> Roster | Literal["wait", "late"]:
+    async def ask_to_join(self, request: JoinRequest) -> Verdict:
         """Ask the leader once for a place in a group."""
         request = msgspec.structs.replace(request, unreachable=self._list_unreachable())
         self._joining_step = request.step
         try:
-            verdict = await self._call_leader(request.step, request.among, Matchmaker.join_group, request)
+            verdict = await self._call_leader(request.step, request.among, Matchmaker._ask_group, request)
         finally:
             self._joining_step = math.inf
         if verdict == "late" and request.step <= self._desk.refused_step:  # the leader may not reach it, nor report it
@@ -300,6 +299,12 @@ class Matchmaker(Tolerant):
         return MemberStatus(self.finished_step, self._is_exchanging or self._joining_step < step or is_elsewhere)
 
     @rc.service(concurrent=True, allow="members")
+    async def _ask_group(self, request: JoinRequest) -> Roster | Literal["wait", "late", "busy"]:
+        """Return the verdict, with "busy" instead of "wait" while the leader itself is among the absent members."""
+        verdict = await self.join_group(request)
+        return "busy" if verdict == "wait" and not self._desk.is_waiting(self.id, request) else verdict
+
+    @rc.service(concurrent=True, allow="members")
     async def join_group(self, request: JoinRequest) -> Verdict:
         """Return the caller's group, or a verdict that it is too late or must ask again."""
         tickets, caller = self._desk.tickets, rc.caller()
@@ -319,7 +324,7 @@ class Matchmaker(Tolerant):
                 del tickets[caller]
                 return ticket.verdict
             await self._ask_absent(request, is_own=caller == self.id)
-        return "wait" if self._desk.is_waiting(self.id, request) else "busy"
+        return "wait"
 
     @property
     def _poll_s(self) -> float:
