@@ -7,8 +7,9 @@ from torch import nn
 
 import rolecall as rc
 from rolecall.architectures import asp, ps
+from rolecall.architectures.base import PushWorker
 from rolecall.learn import ArrayDataset, ClipNorm, TorchModel
-from rolecall.learn.codecs import Uncompressed
+from rolecall.learn.codecs import ErrorFeedback, Sparsify, Uncompressed
 
 SIZES = {"equal": (10, 10, 10), "unequal": (4, 30, 12)}
 
@@ -31,6 +32,19 @@ class Counting(Uncompressed):
         return super().encode(delta, None, rng)[0], count if state is None else state + count
 
 
+class CountingTopK(Sparsify):
+    def encode(self, delta, state, rng):
+        return super().encode(delta, None, rng)[0], Counting().encode(delta, state, rng)[1]
+
+
+class WithoutNames(PushWorker):
+    """Has the state that a checkpoint of release 0.3 holds."""
+
+    async def compute_push(self, params, job):
+        self.training.codec_tensors = {}
+        return await super().compute_push(params, job)
+
+
 def build(sizes, rounds, builder=ps, **options):
     data = [ArrayDataset(np.zeros((16, 1), "f"), np.zeros((16, 1), "f"))] * 2
     model = TorchModel(Slopes(sizes), loss=lambda outputs, targets: outputs.mean())
@@ -51,8 +65,11 @@ def resume(directory, first, second):
         ({"shards": 1}, {"shards": 2}),
         ({"shards": 2}, {"shards": 2, "transforms": [ClipNorm(1e9)]}),
         ({"shards": 2, "transforms": [ClipNorm(1e9)]}, {"shards": 2}),
+        ({"shards": 2}, {"shards": 3, "trainer": WithoutNames}),
+        ({"shards": 2}, {"shards": 2, "transforms": [ClipNorm(1e9)], "trainer": WithoutNames}),
+        ({"shards": 2, "upload": ErrorFeedback(CountingTopK(0.2))}, {"shards": 3}),
     ],
-    ids=["more", "first", "to_whole", "from_whole"],
+    ids=["more", "first", "to_whole", "from_whole", "old_more", "old_to_whole", "inner_state"],
 )
 def test_residuals_follow_their_tensors(sizes, before, after, tmp_path):
     # The last rounds send everything, so the model is the sum of all gradients if no residual is lost or misplaced.
@@ -83,4 +100,4 @@ def test_other_state_is_reset_only_for_other_tensors(shards, count, tmp_path, ca
     second = build(SIZES["equal"], 5, shards=shards, upload=Counting())
     states = resume(tmp_path, first, second).states["client1/trainer"].codecs
     assert states["shard1/shard"]["count"] == count
-    assert ("the state of its upload codec is reset" in caplog.text) == (shards == 3)
+    assert ("its upload codec loses" in caplog.text) == (shards == 3)

@@ -118,19 +118,20 @@ def regroup_states(
     def find_plan(names: Sequence[str]) -> VectorPlan:
         return plan_of(model.select({name: name for name in names}).only("trained").spec)
 
-    keys = {tuple(names): key for key, names in after.items()}
-    found, residuals, is_whole = dict[str, Tensors](), list[Tensors](), True
+    keys = {frozenset(names): key for key, names in after.items()}
+    found, residuals, is_lossless = dict[str, Tensors](), list[Tensors](), True
     for key, state in states.items():
         names = before.get(key, ())
-        if tuple(names) in keys:
-            found[keys[tuple(names)]] = state
-        elif list(state) == ["residual"] and state["residual"].shape == ((plan := find_plan(names)).size,):
+        if frozenset(names) in keys:
+            found[keys[frozenset(names)]] = state
+        elif "residual" in state and state["residual"].shape == ((plan := find_plan(names)).size,):
             residuals.append(plan.as_layers(state["residual"].astype(plan.dtype)))
+            is_lossless &= len(state) == 1
         else:
-            is_whole = False
+            is_lossless = False
     for key, names in after.items():
         if residuals and key not in found:
             plan = find_plan(names)
             zeros = plan.as_layers(np.zeros(plan.size, plan.dtype))
             found[key] = hold(join_tensors([zeros, *residuals], zeros.spec).flat, "residual")
-    return found, is_whole
+    return found, is_lossless

@@ -27,6 +27,7 @@ from rolecall.architectures.base.server.worker import Job, Push, PushWorker
 from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.architectures.base.training.local import copy_states, restore_states
 from rolecall.core.errors import ConfigError, QuorumMissed, RelationshipError, RoleLost, summary_of
+from rolecall.core.ids import natural_key
 from rolecall.core.tensor_buffers import Spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn.codecs.feedback import regroup_states
@@ -369,13 +370,20 @@ class ShardClient(rc.Extension, PushWorker):
     async def _regroup_codec_states(self, model: Tensors, receivers: Mapping[Any, list[str]]) -> None:
         """Keep the codec's states with their tensors, which may have other receivers than in the last job."""
         kept, names = self.training, {str(who): own for who, own in receivers.items() if own}
-        if kept.codecs and kept.codec_names != names:
-            # A checkpoint has no names if it is from a run without shards, or from an earlier release.
-            before = kept.codec_names or (names if kept.codecs.keys() == names.keys() else {"server": list(model)})
-            kept.codecs, is_whole = await merging(self, model, regroup_states, kept.codecs, model, before, names)
-            if not is_whole:
-                warn_once(self, None, "the tensors have other receivers now, so the state of its upload codec is reset")
-        kept.codec_names = names
+        if kept.codecs and kept.codec_tensors != names:
+            before = kept.codec_tensors or _infer_parts(model, kept.codecs)
+            kept.codecs, is_lossless = await merging(self, model, regroup_states, kept.codecs, model, before, names)
+            if not is_lossless:
+                text = "the shards now divide the model differently, so its upload codec loses all state but residuals"
+                warn_once(self, None, text)
+        kept.codec_tensors = names
+
+
+def _infer_parts(model: Tensors, receivers: Iterable[str]) -> dict[str, list[str]]:
+    """Return the tensors of each receiver in a checkpoint without them: of a run without shards, or of release 0.3."""
+    shards = sorted((rc.RoleId(who) for who in receivers if who != "server"), key=natural_key)
+    divided = assign_keys(model.spec, shards) if shards else {}
+    return {"server": list(model)} | {str(who): names for who, names in divided.items()}
 
 
 def assign_keys(spec: Spec, shards: Iterable[rc.RoleId]) -> dict[rc.RoleId, list[str]]:

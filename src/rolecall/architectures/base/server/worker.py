@@ -68,7 +68,7 @@ class PushWorkerState(msgspec.Struct):
     """What a worker keeps between jobs; `params` says that none of it is the model of the run.
 
     `memory` has the optimizer's state and the personal layers. `local` is for subclasses that keep their own model.
-    `codecs` has the state of the upload codec for each receiver, and with shards, `codec_names` the tensors of each.
+    `codecs` has the state of the upload codec for each receiver, and with shards, `codec_tensors` the tensors of each.
     """
 
     params: None = None
@@ -76,7 +76,7 @@ class PushWorkerState(msgspec.Struct):
     local: Tensors | None = None
     version: int = 0
     codecs: dict[str, Tensors] = {}
-    codec_names: dict[str, list[str]] = {}
+    codec_tensors: dict[str, list[str]] = {}
 
 
 class PushWorker(Worker, LocalTester, ServerLink):
