@@ -36,9 +36,10 @@ def test_warning_for_a_builder_that_ignores_the_budget_of_rounds(caplog):
     assert "pinned ran 3 rounds instead of 2" in warning
 
 
-def test_untrained_center_is_not_blamed_on_its_builder(caplog):
-    compare(["easgd"], options={"easgd": {"tau": 4}})
-    assert "no model was trained" in caplog.text
+@pytest.mark.parametrize("rounds", [2, 6])
+def test_center_that_lags_is_not_blamed_on_its_builder(rounds, caplog):
+    compare(["easgd"], rounds=rounds, options={"easgd": {"tau": 4}})
+    assert ("no model was trained" in caplog.text) == (rounds < 4)
     assert "rounds instead of" not in caplog.text
 
 

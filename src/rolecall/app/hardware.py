@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Mapping, Sequence
 from numbers import Real
@@ -21,6 +22,8 @@ UNIT_DEVICE: Final = "edge"
 """The device that a bare speed refers to."""
 SERVER_DEVICE: Final = "server"
 SERVER_NETWORK: Final = "lan"
+
+logger = logging.getLogger(__name__)
 
 
 def with_hardware(
@@ -60,8 +63,8 @@ def with_hardware(
             others = {name for names in ranges.values() for name in names}.difference(members)
             lines |= dict.fromkeys(others, _read_server_network(server_network))
             if not others:
-                problem = f"server_network={server_network!r} has no effect, since every node is a client"
-                warn_unless_compared(f"{app.name}: {problem}. Remove it, or set network=.")
+                text = "%s: server_network=%r has no effect, since every node is a client. Remove it, or set network=."
+                warn_unless_compared(logger, text, app.name, server_network)
         nodes = {key: _set(nodes[key], "network", names, lines, SERVER_NETWORK) for key, names in ranges.items()}
     return with_fields(app, nodes=nodes)
 

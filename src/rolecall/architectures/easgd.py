@@ -7,6 +7,7 @@ adapt-then-combine variant: `x_i` is the model after the round's step, whereas t
 
 from __future__ import annotations
 
+import logging
 from typing import Unpack
 
 from msgspec import UNSET, structs
@@ -25,6 +26,7 @@ from rolecall.core.scores import NO_PROGRESS, RUN_MODEL
 
 __all__ = ("CenterVariable", "app")
 
+logger = logging.getLogger(__name__)
 CENTER = "center/worker"
 BETA = 0.9
 """The paper's `n * alpha`, the rate at which the center moves toward the mean of the workers."""
@@ -68,7 +70,8 @@ def _assemble(build: Build) -> rc.App:
     alpha = BETA / workload.clients if build["alpha"] is None else build["alpha"]
     _check_alpha(alpha, workload.clients)
     if not workload.test and may_hold_out(workload.data) and not has_personal_layers(build.model):
-        warn_unless_compared("easgd: the center is not tested, and held-out scores are the workers'. Give test=")
+        text = "easgd: the center is not tested, and held-out scores are of the workers' models. Give test="
+        warn_unless_compared(logger, text)
     weights = build.parameters.refer(alpha=alpha)["alpha"]
     center = {"center": rc.RoleSpec(CenterVariable, {"weights": weights})}
     app = cosgd.assemble_weighted(build, workload, weights, center, {"node*/worker": CENTER, CENTER: "node*/worker"})

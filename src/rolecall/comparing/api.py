@@ -19,7 +19,7 @@ from rolecall.app.seeding import seed_models
 from rolecall.app.spec import App, with_fields
 from rolecall.app.validation import validate
 from rolecall.architectures.base.families.elements import has_personal_layers, made_model, model_element
-from rolecall.comparing.contenders import find_contender
+from rolecall.comparing.contenders import find_architecture, find_contender
 from rolecall.comparing.fingerprints import SharedParts
 from rolecall.comparing.measuring import (
     build_element,
@@ -203,7 +203,8 @@ def compare(
                     if recording is not None:
                         recording.finish(measured.points, models, measured.wall_s)
                 runs.append(run(points=measured.points, wall_s=measured.wall_s, models=models if keep_models else {}))
-                if unit == "round" and seed == seeds[0] and not (target and stop_at_target):
+                is_own = find_architecture(variant.contender.builder) is None  # a packaged builder applies `rounds`
+                if is_own and unit == "round" and seed == seeds[0] and not (target and stop_at_target):
                     _warn_of_other_rounds(runs[-1], amount)
             except ApplicationFailed as failure:
                 if not keep_going:
@@ -351,7 +352,7 @@ def _count_test_samples(test: Any) -> int:
 
 def _warn_of_other_rounds(run: ComparedRun, rounds: float) -> None:
     last = run.points[-1] if run.points else None
-    if last and last.samples and last.round is not None and last.epsilon is None and abs(last.round - rounds) >= 1:
+    if last and last.round is not None and last.epsilon is None and abs(last.round - rounds) >= 1:
         text = "compare: %s ran %g rounds instead of %g. Let its builder take `rounds` and pass it on."
         logger.warning(text, run.name, last.round, rounds)
 

@@ -1,4 +1,4 @@
-"""Warnings that are not always logged: repeats from the roles of a process, and advice that a comparison outdates."""
+"""Warnings that are not always logged: those that roles would repeat, and those that are false in a comparison."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def building_for_comparison() -> Generator[None]:
         _is_compared.reset(token)
 
 
-def warn_unless_compared(message: str) -> None:
+def warn_unless_compared(source: logging.Logger, text: str, *args: object) -> None:
     """Log a warning about an application's tests or hardware, unless a comparison provides these for all contenders."""
     if not _is_compared.get():
-        logger.warning("%s", message)
+        source.warning(text, *args)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
@@ -28,6 +29,8 @@ from rolecall.architectures.base.training.testers import HeldOutTester, Tester
 from rolecall.core.declarations import declarations
 from rolecall.core.notices import warn_unless_compared
 from rolecall.core.options import REQUIRED, Configurable, constructor_options, with_default
+
+logger = logging.getLogger("rolecall.architectures")
 
 Related: TypeAlias = Mapping[str, Mapping[str, rc.Topology | str]]
 _SPARSE_GRAPHS = ("ring", "line", "grid", "regular", "small-world", "random")
@@ -115,9 +118,8 @@ def connect_peers(
     if may_hold_out(workload.data):
         testers.append(HeldOutTester)
     if not testers and build["trainer"] is None:  # a user's worker may test by itself
-        warn_unless_compared(
-            f"{build.name}: no model will be tested. Give test=, or a (train, test) pair for each node"
-        )
+        text = "%s: no model will be tested. Give test=, or a (train, test) pair for each node"
+        warn_unless_compared(logger, text, build.name)
     working = build.role("trainer", elements, [*testers, *extensions], without=without, **worker_options)
     relationships = {f"node*/{role}": dict(targets) for role, targets in related.items()}
     declared = declarations(build.role_class("trainer")).relationships.get("peer_replicas")
