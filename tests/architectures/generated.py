@@ -71,6 +71,8 @@ def read_types(architecture, imports):
         used = {node.id for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Name)}
         imports.update(filter(None, (find_import(each, sys.modules[option.owner.__module__]) for each in used)))
         types[name] = text.replace("learn.LearningRate", "LearningRate")
+        if name in ("epochs", "local_steps") and text == "int":  # a builder takes None for its default
+            types[name] = "int | None"
     return types
 
 

@@ -92,7 +92,7 @@ class DeDLOC(Peers, total=False):
 
 
 class WAGMA(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     tau: int
     size: int
     aggregator: AnyRole | None
@@ -106,7 +106,7 @@ class ASP(Servers, total=False):
 
 
 class EASGD(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     tau: int
     epochs: int | None
     keep_optimizer: bool
@@ -121,7 +121,7 @@ class EBSP(Servers, total=False):
 
 
 class LocalOnly(Rounds, total=False):
-    epochs: int
+    epochs: int | None
     batch_size: int
     keep_optimizer: bool
     local_steps: int | None
@@ -129,7 +129,7 @@ class LocalOnly(Rounds, total=False):
 
 
 class Moshpit(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     group_size: int
     averages: int
     epochs: int | None
@@ -139,7 +139,7 @@ class Moshpit(Peers, total=False):
 
 
 class PRSGD(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     budget_s: float | None
     epochs: int | None
     keep_optimizer: bool
@@ -157,7 +157,7 @@ class SSP(ASP, total=False):
 
 
 class ADPSGD(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     tries: int
     aggregator: AnyRole | None
     epochs: int | None
@@ -176,7 +176,7 @@ class APDP(Servers, total=False):
 
 
 class DPSGD(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     epochs: int | None
     keep_optimizer: bool
     topology: AnyTopology
@@ -210,7 +210,7 @@ class FedSGD(Rounds, total=False):
 
 
 class Gossip(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     period_s: float
     fanout: int
     aggregator: AnyRole | None
@@ -222,7 +222,7 @@ class Gossip(Peers, total=False):
 
 
 class GossipPGA(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     period: int
     adaptive: bool
     warmup: int
@@ -234,7 +234,7 @@ class GossipPGA(Peers, total=False):
 
 
 class SelSync(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     delta: float
     window: int
     smoothing: float | None
@@ -246,7 +246,7 @@ class SelSync(Peers, total=False):
 
 
 class Epidemic(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     fanout: int
     aggregator: AnyRole | None
     epochs: int | None
@@ -263,7 +263,7 @@ class PDP(APDP, total=False):
 
 
 class CoSGD(Peers, total=False):
-    local_steps: int
+    local_steps: int | None
     tau: int
     weights: npt.ArrayLike | None
     epochs: int | None
@@ -293,7 +293,7 @@ class Ifca(LocalOnly, total=False):
 class FedAT(Servers, total=False):
     tiers: int
     fraction: float
-    epochs: int
+    epochs: int | None
     local_steps: int | None
     mu: float
     keep_optimizer: bool
@@ -357,7 +357,7 @@ class Ditto(FedAvg, total=False):
 
 class ETree(Servers, total=False):
     organize_every: int | None
-    epochs: int
+    epochs: int | None
     keep_optimizer: bool
     local_steps: int | None
     steps: Sequence[int]
@@ -374,7 +374,7 @@ class Hermes(Servers, total=False):
     loss_weights: bool
     allocation: Allocator | bool
     fraction: float
-    epochs: int
+    epochs: int | None
     keep_optimizer: bool
     shard_size: int | None
     gate: PushGate | bool
@@ -394,7 +394,7 @@ class FedAsync(Servers, total=False):
     mixing: float
     halve_at: Sequence[int]
     fraction: float
-    epochs: int
+    epochs: int | None
     local_steps: int | None
     mu: float
     keep_optimizer: bool
@@ -416,7 +416,7 @@ class FedBuff(Servers, total=False):
     server_lr: float
     distinct: bool
     fraction: float
-    epochs: int
+    epochs: int | None
     local_steps: int | None
     mu: float
     keep_optimizer: bool

@@ -45,6 +45,19 @@ def test_a_list_of_devices_is_repeated_in_the_order_of_the_data(name):
 @pytest.mark.parametrize(("used", "other"), [("epochs", "local_steps"), ("local_steps", "epochs")])
 def test_none_for_one_length_leaves_the_other(builder, used, other):
     assert builder.app(MLP, "digits", **{used: 2, other: None}) == builder.app(MLP, "digits", **{used: 2})
+    assert builder.app(MLP, "digits", **{used: None, other: None}) == builder.app(MLP, "digits")
+
+
+def test_none_reaches_a_trainer_that_takes_it():
+    seen = set()
+
+    class Own(dpsgd.DPSGDNode):
+        def __init__(self, local_steps: int | None = 5, **options):
+            super().__init__(local_steps=local_steps or 1, **options)
+            seen.add(local_steps)
+
+    rc.run_sync(dpsgd.app(MLP, "digits", nodes=3, rounds=1, trainer=Own, local_steps=None), engine="sim")
+    assert seen == {None}
 
 
 def test_a_server_has_its_own_device_and_line():

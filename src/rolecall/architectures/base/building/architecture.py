@@ -29,6 +29,7 @@ from rolecall.core.options import (
     constructor_options,
     declared_options,
     list_own_defaults,
+    read_init_defaults,
     type_of,
     with_default,
 )
@@ -49,7 +50,6 @@ COMMON_WORDS: Final = (
     "privacy", "objective", "transforms",
 )  # fmt: skip
 """The keywords that every builder either applies or refuses with a reason."""
-_LENGTHS: Final = (("epochs", "local_steps"), ("local_steps", "epochs"))
 _READERS: Final = {"rule": read_rule, "optimizer": read_server_optimizer, "transforms": read_transforms}
 
 
@@ -215,10 +215,9 @@ class Build:
         self.defaults = {name: each.default for name, each in architecture.keywords.items()}
         self.parameters = BuilderParameters(self.name)
         self.given = {name: value for name, value in given.items() if name in self.defaults}
-        for used, other in _LENGTHS:  # None says that the other one applies, as when builders share their options
-            is_cleared = self.given.get(used) is not None and self.given.get(other, 1) is None
-            if is_cleared and type_of(other, architecture.keywords[other]) is int:
-                del self.given[other]
+        for name in self.given.keys() & {"epochs", "local_steps"}:  # so that builders can share both keywords
+            if self.given[name] is None and not self._takes_none(name):
+                del self.given[name]
         self._used: set[str] = set()
         self.sites = self._read_sites()
         self.adopt_own_defaults()
@@ -299,7 +298,7 @@ class Build:
 
     def warn_of_two_lengths(self) -> None:
         """Warn of `epochs=1` beside `local_steps`, and the reverse, which a role cannot tell from its default."""
-        for used, ignored in _LENGTHS:
+        for used, ignored in ("epochs", "local_steps"), ("local_steps", "epochs"):
             if _is_same(self.given.get(ignored), 1) and self.given.get(used) and self.defaults[used] is None:
                 reason = f"{used}={self.given[used]} overrides it"
                 warn_of_no_effect(self.name, f"{ignored}=1", reason, "Give only one of them")
@@ -318,6 +317,12 @@ class Build:
                 if name in others and (self.is_changed(name) or name in list_own_defaults(class_)):
                     other = "" if is_packaged(class_) else ", or rename the option"
                     logger.warning(text, self.name, name, class_.__name__, name, kind, other)
+
+    def _takes_none(self, name: str) -> bool:
+        """Return whether a keyword may be None, for the architecture or for the user's trainer."""
+        declared, trainer = self.architecture.keywords[name], self.role_class("trainer")
+        own = constructor_options(trainer).get(name, declared)
+        return name in read_init_defaults(trainer) or any(type_of(name, each) is not int for each in (declared, own))
 
     def _get_configured(self, kind: str) -> Mapping[str, Any]:
         return given.options if isinstance(given := self.given[kind], rc.RoleSpec) else {}
