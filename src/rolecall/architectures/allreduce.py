@@ -169,6 +169,8 @@ class AllReduceWorker(RejoiningReplica):
     transform_stages: ClassVar = ("on_client", "on_result")
     aggregator: AllReduceAggregator = rc.one()
     _formation = 0
+    """The last formation that the worker has joined with the group's model."""
+    _kept_in_snapshots = ("_formation",)
     _partners: Collection[rc.RoleId] | None = None  # empty between `abort_step` and `join_formation`
     _attempt: anyio.CancelScope | None = None
     _gradient_round: int | None = None
@@ -235,14 +237,16 @@ class AllReduceWorker(RejoiningReplica):
     async def join_formation(
         self, formation: int, aggregators: dict[rc.RoleId, rc.RoleId], round: int, source: rc.RoleId
     ) -> None:
-        """Join a re-formed group at step `round`, downloading the model from `source` if this worker is behind.
+        """Join a re-formed group at step `round`, downloading the model from `source` if it is behind or was away.
 
         `aggregators` maps each worker of the group to its aggregator.
         """
-        self._formation = formation
         self._gradient_round = None
-        if self.state.round < round and await self.download_model(source) is None:
+        # While it was excluded, it may have finished a step with the old group's sum, which the others then repeated.
+        may_differ = round > 0 and self._formation < formation - 1 and source != self.id
+        if (self.state.round < round or may_differ) and await self.download_model(source) is None:
             raise rc.Refused(f"it could not download the model of {source}")
+        self._formation = max(formation, self._formation)
         if self.state.round < round:
             self.state.round = round
             if round >= self.rounds:  # no earlier test, for which all others would wait
@@ -421,7 +425,7 @@ class StepCoordinator(Tolerant):
             formation.readmit(self.state.round)
             progress = await self._abort_steps()
             formation.number = 1 + max(formation.number, *(one.formation for one in progress.values()))
-            source = max(progress, key=lambda who: progress[who].round)
+            source = max(progress, key=lambda who: (progress[who].round, progress[who].formation))
             self.state.round = progress[source].round
             aggregators = {who: one.aggregator for who, one in progress.items() if who in self.workers}
             formation.members = self.workers.only(aggregators)
