@@ -121,6 +121,9 @@ class GossipNode(SharingPeer, takes="rounds local_steps batch_size lr test_every
         super().check_sharing_method()
         self._warn_of_empty_models("merge")
 
+    async def _drop_saved_messages(self) -> None:
+        await self.aggregator.fetch()
+
     async def _wait_for_pushes(self, began_s: float) -> None:
         await anyio.sleep_until(began_s + self.period_s)
 

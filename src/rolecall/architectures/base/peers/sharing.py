@@ -154,6 +154,10 @@ class SharingPeer(SharingRole, Peer):
         self.check_sharing_method()
 
     async def main(self) -> None:
+        name = _describe(self.sharing_method) if self.has_sharing_method else ""
+        if (saved := getattr(self.state, "sharing_name", "")) != name and (saved or self.state.round):
+            await self._drop_saved_messages()
+            self.state.sharing_name, self.state.sharing_state = "", None
         if self.has_sharing_method:
             await self._start_sharing(self.params)
         if not self._counts_merges:
@@ -169,6 +173,9 @@ class SharingPeer(SharingRole, Peer):
         has_tried = self._has_mixed is not None or self.state.downloaded_round >= self.rounds > 0
         if self.state.is_unmixed and has_tried:
             self.log(**{NO_PROGRESS: "it has merged no other peer's model"})
+
+    async def _drop_saved_messages(self) -> None:
+        """Discard received messages that a checkpoint holds, since the run has resumed with another method."""
 
     async def finish_round(self, params: Tensors) -> None:
         if self._has_mixed and self._counts_merges:
