@@ -83,9 +83,10 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     async def run(self) -> None:
         self._timed_since_s: dict[rc.RoleId, float] = {}
         self._open: dict[int, _TierRound] = {}
-        timed, saved = len(self.tiering.latencies_s), self.tiering.requested or len(self.tiering.tiers)
+        clients = max(len(self.tiering.latencies_s), len(self.trainers))
+        saved = self.tiering.requested or len(self.tiering.tiers)
         fit_rule = all(self._fits_rule(len(tier.members)) for tier in self.tiering.tiers)
-        if min(saved, timed) != min(self.tiers, timed) or not fit_rule:
+        if min(saved, clients) != min(self.tiers, clients) or not fit_rule:
             self.tiering = TierState()  # the run has resumed with other settings
         self.tiering.requested = self.tiers
         await super().run()
@@ -148,7 +149,8 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
             tier.model = await merging(self, self.params, ended.mean.result)
         elif model := await self._apply_rule(self.builder_rule, updates, ended.expected):
             tier.model = model
-        else:
+        else:  # it may never have enough clients again, and its old model would hold back the other tiers
+            tier.is_outdated = any(self._is_active(each) for each in self.tiering.tiers if each is not tier)
             return
         tier.updates += 1
         for each in self.tiering.tiers:
