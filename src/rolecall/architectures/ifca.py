@@ -19,6 +19,7 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base.building.architecture import Build
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.host import merging, warn_once
+from rolecall.architectures.base.rounds.compression import UplinkState
 from rolecall.architectures.base.rounds.personal import PersonalCoordinator, PersonalState, PersonalTrainer
 from rolecall.architectures.base.training.testers import PeriodicTests
 from rolecall.architectures.fedavg import FEDAVG, assemble_variant
@@ -37,9 +38,11 @@ class Clusters(msgspec.Struct):
 
 
 class ClusterChoice(PersonalState):
-    """The model that a client has chosen, and in which round."""
+    """The model that a client has chosen, in which round, its cluster, and the one in which it has trained last."""
 
     chosen_in: int = 0
+    cluster: int | None = None
+    trained_cluster: int | None = None
 
 
 class ClusterTrainer(PersonalTrainer):
@@ -53,7 +56,7 @@ class ClusterTrainer(PersonalTrainer):
         before, index = self.own.params, await self.choose(models, preferred)
         if any(self.own.params is each for each in (before, *models)):  # else an override has made its own
             self.own.params = models[index % len(models)]
-        self.own.chosen_in = round
+        self.own.chosen_in, self.own.cluster = round, index % len(models)
         return index
 
     @rc.task
@@ -70,6 +73,10 @@ class ClusterTrainer(PersonalTrainer):
         if (start := self.own.params) is None or self.own.chosen_in not in (0, self.round):
             cause = "Unless it has just restarted, an override of `ask` must call super().ask"
             raise rc.errors.CallerError(f"{self.id}: it has chosen no cluster in this round. {cause}.")
+        has_switched = self.own.trained_cluster not in (None, self.own.cluster)
+        if has_switched and isinstance(uplink := getattr(self, "uplink", None), UplinkState):
+            uplink.codec = None  # its residual is a change of the other cluster's model
+        self.own.trained_cluster = self.own.cluster
         update = await super().fitted(start, step, seed)
         return structs.replace(update, params=await merging(self, params, _move, update.params, start, params))
 
