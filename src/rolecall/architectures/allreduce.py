@@ -4,7 +4,7 @@ The step is `x <- x - lr * (1/n) sum_i g_i(x)`, or that of the model's optimizer
 of all-reduce differ in their communication pattern.
 
 A lost worker ends the run, unless there is a deadline or a failure policy. In that case the coordinator re-forms the
-group: it aborts the step, workers that are behind download the model of one that is ahead, and the remaining workers
+group: it aborts the step, workers that are behind or were excluded download the newest model, and the remaining workers
 repeat the step. Workers that return or join late are added in the same way.
 """
 

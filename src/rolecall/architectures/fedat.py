@@ -150,7 +150,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
         elif model := await self._apply_rule(self.builder_rule, updates, ended.expected):
             tier.model = model
         else:  # it may never have enough clients again, and its old model would hold back the other tiers
-            tier.is_outdated = any(self._is_active(each) for each in self.tiering.tiers if each is not tier)
+            tier.is_outdated |= any(self._is_active(each) for each in self.tiering.tiers if each is not tier)
             return
         tier.updates += 1
         for each in self.tiering.tiers:

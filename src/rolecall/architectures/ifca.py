@@ -38,7 +38,10 @@ class Clusters(msgspec.Struct):
 
 
 class ClusterChoice(PersonalState):
-    """The model that a client has chosen, in which round, its cluster, and the one in which it has trained last."""
+    """The model that a client has chosen, and in which round.
+
+    `cluster` is the index of that model, and `trained_cluster` that of the one which the client has trained last.
+    """
 
     chosen_in: int = 0
     cluster: int | None = None

@@ -56,6 +56,34 @@ def test_saved_pushes_are_not_decoded_with_another_method(builder, before, after
     assert history.final.norm() < 1.5 * saved.final.norm()
 
 
+class OwnLoop(gossip.GossipNode):
+    async def main(self):
+        while self.state.round < self.rounds:
+            await self.safe_point()
+            await self.finish_round(await self.one_round(self.params, self.state.round))
+
+
+def test_saved_pushes_are_discarded_under_an_own_main(tmp_path):
+    options = {"clients": 4, "devices": [1, 0.7, 0.5, 0.9], "fanout": 2, "topology": "ring", "trainer": OwnLoop}
+    first = gossip.app(MLP, "digits", rounds=6, sharing="polyline(6)", seed=1, **options)
+    second = gossip.app(MLP, "digits", rounds=8, sharing="polyline(4)", seed=1, **options)
+    saved = rc.run_sync(first, engine="sim", checkpoints=tmp_path).final
+    assert rc.run_sync(second, engine="sim", checkpoints=tmp_path, resume="last").final.norm() < 1.5 * saved.norm()
+
+
+def test_fedat_tier_stays_removed_while_the_others_pause():
+    options = {"tiers": 2, "lr": 1.0, "mu": 0, "local_steps": 1, "devices": [1, 1, 1, 0.3, 0.3, 0.3], "seed": 1}
+    app = fedat.app(*with_gradients(np.ones((6, 1))), rounds=60, rule=Median(), quorum=0, deadline_s=0.25, **options)
+
+    def add_faults(sim):
+        for who in "client5", "client6":
+            sim.at(0.2).crash(who, how="reset")
+        for who in "client1", "client2", "client3":
+            sim.at(1.5).pause(who, for_s=0.5)
+
+    assert run(app, add_faults).final["w"][0] > 50  # one for each round of the fast tier
+
+
 def test_fedat_tier_that_cannot_apply_its_rule_has_no_weight():
     options = {"tiers": 2, "lr": 1.0, "mu": 0, "local_steps": 1, "devices": [1, 1, 1, 0.3, 0.3, 0.3], "seed": 1}
     app = fedat.app(*with_gradients(np.ones((6, 1))), rounds=30, rule=Median(), quorum=0, **options)

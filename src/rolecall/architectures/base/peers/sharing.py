@@ -154,10 +154,8 @@ class SharingPeer(SharingRole, Peer):
         self.check_sharing_method()
 
     async def main(self) -> None:
-        name = _describe(self.sharing_method) if self.has_sharing_method else ""
-        if (saved := getattr(self.state, "sharing_name", "")) != name and (saved or self.state.round):
-            await self._drop_saved_messages()
-            self.state.sharing_name, self.state.sharing_state = "", None
+        if self.state.round or getattr(self.state, "sharing_name", ""):
+            await self._forget_other_method()
         if self.has_sharing_method:
             await self._start_sharing(self.params)
         if not self._counts_merges:
@@ -174,8 +172,15 @@ class SharingPeer(SharingRole, Peer):
         if self.state.is_unmixed and has_tried:
             self.log(**{NO_PROGRESS: "it has merged no other peer's model"})
 
+    async def _forget_other_method(self) -> None:
+        """Discard the state and the messages of the sharing method that the run had before it was resumed."""
+        name = _describe(self.sharing_method) if self.has_sharing_method else ""
+        if getattr(self.state, "sharing_name", "") != name:
+            await self._drop_saved_messages()
+            self.state.sharing_name, self.state.sharing_state = "", None
+
     async def _drop_saved_messages(self) -> None:
-        """Discard received messages that a checkpoint holds, since the run has resumed with another method."""
+        """Discard the received messages that are waiting to be merged."""
 
     async def finish_round(self, params: Tensors) -> None:
         if self._has_mixed and self._counts_merges:
@@ -221,6 +226,8 @@ class SharingPeer(SharingRole, Peer):
         """Encode a model for a round (counted from 0); return None if the full model is sent."""
         if not self.has_sharing_method:
             return None
+        if not self._has_encoded and self.state.sharing_name:  # a subclass may have replaced `main`
+            await self._forget_other_method()
         if self.state.sharing_state is None:
             await self._start_sharing(self.params)
         self._has_encoded = True
