@@ -154,7 +154,7 @@ class SharingPeer(SharingRole, Peer):
         self.check_sharing_method()
 
     async def main(self) -> None:
-        if self.state.round or getattr(self.state, "sharing_name", ""):
+        if getattr(self.state, "sharing_name", "") or self.state.round:
             await self._forget_other_method()
         if self.has_sharing_method:
             await self._start_sharing(self.params)
