@@ -46,7 +46,7 @@ from rolecall.architectures.base.tolerance import answered
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, added_later, with_default
 from rolecall.core.tensors import Tensors
-from rolecall.learn.merging import count_needed_updates, keep_parts
+from rolecall.learn.merging import keep_parts
 
 __all__ = ("Adopted", "Cluster", "ETreeCoordinator", "LayerStages", "Relocated", "Reorganized", "app", "tree")
 
@@ -71,10 +71,7 @@ class Cluster(LayeredCollectiveAggregator):
     @rc.service
     async def adopt(self, children: list[rc.RoleId]) -> None:
         """Train with these children from the next step on."""
-        # If losses have made the group too small for the rule, that counts as failures, which the rule may tolerate.
-        rule = vars(self).get("rule")  # reading the element would count as applying it
-        needed = 0 if rule is None else count_needed_updates(rule)
-        self.adopted, self.state.expected = Adopted(children), min(self.state.expected, needed)
+        self.adopted, self.state.expected = Adopted(children), 0
 
     @property
     def own(self) -> rc.Group[Learner]:
@@ -216,8 +213,9 @@ def _assemble(build: Build) -> rc.App:
     roles = {f"node[1-{count}]": {"leaf": leaf}, "node1": {"coordinator": first}}
     below = {"root": f"node1/cluster{top}", "heads": "node*/cluster*", "leaves": "node*/leaf"}
     relationships: dict[str, dict[str, Any]] = {"node1/coordinator": below}
-    for node, layer, children in tree(count, clusters):
-        roles.setdefault(node, {})[f"cluster{layer}"] = _make_cluster(build, layer, lowest)
+    heads, smallest = tree(count, clusters), count // (*clusters, 1)[0]
+    for node, layer, children in heads:
+        roles.setdefault(node, {})[f"cluster{layer}"] = _make_cluster(build, layer, lowest, smallest)
         everybody = organized and layer == 1
         relationships[f"{node}/cluster{layer}"] = {"children": "node*/leaf" if everybody else children}
     if organized:
@@ -239,12 +237,12 @@ def _assemble(build: Build) -> rc.App:
     app = finish(build, app, coordinator="node1/coordinator", trainer="node*/leaf", aggregator="node*/cluster*")
     if relocate:
         _require_plain_clusters(build, app.roles["node1"]["cluster1"])
-    require_group_for_rule(build, count // (*clusters, 1)[0], "cluster")
+    require_group_for_rule(build, smallest, "cluster")
     extended = {"leaf": CompressingClient, "cluster": CompressingRelay}
     return with_codecs(app, build["upload"], build["download"], extensions=extended)
 
 
-def _make_cluster(build: Build, layer: int, lowest: dict[str, Any]) -> rc.RoleSpec:
+def _make_cluster(build: Build, layer: int, lowest: dict[str, Any], smallest: int) -> rc.RoleSpec:
     """Return a cluster; the lowest layer handles the clients' updates, and the root the result of a round."""
     steps = (*build["steps"], 1)
     layers = {"rule": 1, "on_server": 1, "on_result": len(steps), "optimizer": len(steps)}
@@ -253,6 +251,7 @@ def _make_cluster(build: Build, layer: int, lowest: dict[str, Any]) -> rc.RoleSp
     elements |= {name: each for name, each in aggregation_elements(build).items() if name in own}
     if "rule" in elements:
         elements["rule"] = with_own_copies(elements["rule"])
+        elements["smallest_group"] = rc.ElementSpec(value=smallest)
     if build["transforms"]:
         elements["layer_stages"] = rc.ElementSpec(value=[part for part in own if part.startswith("on_")])
     higher = {"steps": steps[layer - 1], "layer": layer, "quorum": lowest["quorum"]}

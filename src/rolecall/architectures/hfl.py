@@ -133,8 +133,14 @@ def _assemble(build: Build) -> rc.App:
     if callable(build["lr"]):  # the schedule of the devices is made for this number of steps, so it is no parameter
         of_cells, of_devices = {"steps": build["steps"]}, {"lr": partial(lr_of_step, build["lr"], build["steps"])}
     of_macro = aggregation_elements(build)
-    rule = {"builder_rule": with_own_copies(of_macro["rule"])} if "rule" in of_macro else {}
-    cell = build.role("cell", {"model": workload.model, **rule}, **of_cells)
+    ranges, smallest = divided(workload.clients, cells), workload.clients // cells
+    elements = {"model": workload.model}
+    if "rule" in of_macro:
+        elements |= {
+            "builder_rule": with_own_copies(of_macro["rule"]),
+            "smallest_group": rc.ElementSpec(value=smallest),
+        }
+    cell = build.role("cell", elements, **of_cells)
     keeping = wait_for_heads(cell.options["deadline_s"], [cell.options["steps"]], cells)
     first = make_coordinator(build, workload, keeping, [CellKeeper], in_tree=True)
     equal = rc.ElementSpec(WeightedMean, options={"weighting": "equal"})
@@ -142,10 +148,9 @@ def _assemble(build: Build) -> rc.App:
     selector = build.role("selector")
     devices = f"device[1-{workload.clients}]"
     members = {
-        f"cell{number}": {"devices": f"device[{low}-{high}]/trainer"}
-        for number, (low, high) in enumerate(divided(workload.clients, cells), 1)
+        f"cell{number}": {"devices": f"device[{low}-{high}]/trainer"} for number, (low, high) in enumerate(ranges, 1)
     }
-    require_group_for_rule(build, workload.clients // cells, "cell")
+    require_group_for_rule(build, smallest, "cell")
     app = rc.App(
         name="hfl",
         nodes={"macro": rc.NodeSpec(), f"cell[1-{cells}]": rc.NodeSpec(), devices: rc.NodeSpec()},

@@ -3,9 +3,10 @@
 import numpy as np
 import pytest
 import torch
+from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import allreduce, edgegossip, etree, fedat, gossip, ifca
+from rolecall.architectures import allreduce, edgegossip, etree, fedat, gossip, hfl, ifca
 from rolecall.learn import MLP, ArrayDataset, Median, TorchModel
 
 
@@ -136,3 +137,21 @@ def test_etree_keeps_its_rule_when_smaller_groups_are_formed(lost):
     excluded = {each.values["left_out"] for each in history.metrics if "left_out" in each.values}
     assert not any("cluster" in who for who in excluded)
     assert history.curve("accuracy")[-1][0] == 12
+
+
+@pytest.mark.parametrize(
+    ("builder", "options", "absent"),
+    [
+        (etree, {"steps": (1,), "local_steps": 1}, "node6"),
+        (etree, {"steps": (1,), "local_steps": 1, "organize_every": 2}, "node6"),
+        (hfl, {"steps": 1}, "device6"),
+    ],
+    ids=["etree", "organized", "hfl"],
+)
+def test_rule_of_a_group_tolerates_a_client_that_is_lost_before_the_first_round(builder, options, absent):
+    app = builder.app(*with_gradients(np.ones((6, 1))), rule=Median(), rounds=4, lr=1.0, devices="edge", **options)
+    app = rc.expand(app)
+    app = structs.replace(app, nodes={**app.nodes, absent: structs.replace(app.nodes[absent], join="later")})
+    history = rc.run_sync(app, engine="sim")
+    assert not any("left_out" in each.values for each in history.metrics)
+    assert history.final["w"][0] == pytest.approx(4)

@@ -34,6 +34,7 @@ from rolecall.learn.merging import (
     InvalidUpdate,
     Weighting,
     apply_rule,
+    count_needed_updates,
     keep_parts,
     match_layout,
     step_trained,
@@ -105,8 +106,10 @@ class _Combiner(rc.Role):
         return find_needs(self)
 
 
-def _count_expected(role: UpdateAggregator | GradientStepper) -> int:
-    return role._expect_children(role.state) if isinstance(role, TreeHead) else role.state.expected  # pyright: ignore[reportPrivateUsage]
+def _count_expected(role: UpdateAggregator | GradientStepper, rule: learn.Rule) -> int:
+    if isinstance(role, TreeHead):
+        return role._expect_children(role.state, count_needed_updates(rule))  # pyright: ignore[reportPrivateUsage]
+    return role.state.expected
 
 
 def check_own_merge(role: rc.Role, sent: Mapping[rc.RoleId, object], merged: Tensors) -> Tensors:
@@ -140,7 +143,7 @@ class UpdateAggregator(_Combiner):
     async def merged(self, updates: Mapping[rc.RoleId, learn.Update], params: Tensors) -> Tensors:
         """Return the next model, given the updates of a round that began with `params`."""
         updates = await load_adapter("services:screen")(self, updates, params)
-        rule = choose_rule(self, self.rule, len(updates), _count_expected(self))
+        rule = choose_rule(self, self.rule, len(updates), _count_expected(self, self.rule))
         listed = [_keep_parts(each, params) for each in updates.values()]
         merged = await self.compute(apply_rule, rule, listed, params, cost=0)
         samples = sum(update.samples for update in updates.values())
@@ -341,7 +344,7 @@ class GradientStepper(_Combiner):
         """
         gradients = await load_adapter("services:screen")(self, gradients, params)
         rule = self.builder_rule
-        rule = None if rule is None else choose_rule(self, rule, len(gradients), _count_expected(self))
+        rule = None if rule is None else choose_rule(self, rule, len(gradients), _count_expected(self, rule))
         mean = await self.compute(self._combine, list(gradients.values()), rule, equal, cost=0)
         mean = await transform_result(self, "on_result", mean, params, round)
         step = partial(learn.apply_gradient, lr=learn.lr_at(self.lr, round), memory=self.state.memory)

@@ -56,6 +56,8 @@ class HeadReport(msgspec.Struct, frozen=True):
 class TreeHead(_TreeParent):
     """Base class of the inner nodes (heads) of a tree, which can adopt the children of a lost head."""
 
+    smallest_group: int | None = rc.element(optional=True)
+    """The fewest children that a head of its layer has in the complete tree; with fewer, some are absent."""
     _assigned: list[rc.RoleId] | None = None  # no state: it is sent again in each round
     _kept_in_moves = ("_assigned",)
     _given_fraction = 1.0
@@ -85,12 +87,16 @@ class TreeHead(_TreeParent):
             return children
         return children.only(draw_members(self.rng("select", step), children.ids, count))
 
-    def _expect_children(self, state: Any) -> int:
-        """Return the updates of a step without failures; `state.expected` keeps that of the head's own children."""
+    def _expect_children(self, state: Any, needed: int) -> int:
+        """Return the updates of a step without failures; `state.expected` keeps that of the head's own children.
+
+        Children that the head has never had count only as far as its rule needs them, since they may join much later.
+        """
         expected: int = max(state.expected, self._last_called)
         if self._assigned is None:
             state.expected = expected
-        return expected
+        planned = count_share(self._given_fraction, self.smallest_group) if self.smallest_group else 0
+        return max(expected, min(planned, needed))
 
     def _list_assigned(self) -> list[rc.RoleId]:
         return [child for child in self._assigned or () if not is_lost(self, child)]
