@@ -6,8 +6,8 @@ import torch
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import allreduce, edgegossip, etree, fedat, gossip, hfl, ifca
-from rolecall.learn import MLP, ArrayDataset, Median, TorchModel
+from rolecall.architectures import allreduce, dedloc, edgegossip, etree, fedat, gossip, hfl, ifca, prsgd, rna
+from rolecall.learn import MLP, ArrayDataset, FedAvgM, Median, TorchModel
 
 
 class Linear(torch.nn.Module):
@@ -42,6 +42,25 @@ def test_allreduce_workers_agree_after_a_short_pause(kind, node):
     for at_s in 0.2, 0.22, 0.24, 0.26:
         first, *others = run(app, lambda sim, at_s=at_s: sim.at(at_s).pause(node, for_s=0.5), 15).models.values()
         assert others == [first, first]
+
+
+SLOW, FAST = [0.02, 0.013, 0.008], [0.3, 0.25, 0.2]
+OUTER = {"local_steps": 1, "optimizer": FedAvgM(), "deadline_s": 30}
+SPLITS = {
+    "retry": (dedloc, SLOW, {"target_batch_size": 8}, ("pause", 9.308, 47.68), 98),
+    "outer_optimizer": (prsgd, SLOW, OUTER, ("isolate", 3.361, 41.29), 99),
+    "two_workers": (dedloc, FAST[:2], {"target_batch_size": 8}, ("pause", 0.4, 70), 1),
+    "minority": (rna, FAST, {"deadline_s": 0.3}, ("isolate", 0.4, 4), 1),
+    "healed_link": (dedloc, FAST, {"target_batch_size": 8, "deadline_s": 5}, ("isolate", 0.502, 20), 1),
+}
+
+
+@pytest.mark.parametrize(("builder", "devices", "options", "fault", "seed"), SPLITS.values(), ids=SPLITS)
+def test_workers_agree_again_after_two_groups_have_made_one_step(builder, devices, options, fault, seed):
+    (kind, at_s, for_s), rows = fault, np.eye(len(devices))
+    app = builder.app(*with_gradients(rows), rounds=16, lr=1.0, devices=devices, network="wifi", seed=1, **options)
+    history = run(app, lambda sim: getattr(sim.at(at_s), kind)("node1", for_s=for_s), seed)
+    assert all(model == history.final for model in history.models.values())
 
 
 @pytest.mark.parametrize("builder", [gossip, edgegossip])

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from typing import ClassVar
 
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.collectives.elastic import ElasticAllReduce
+from rolecall.architectures.base.collectives.elastic import ElasticAllReduce, GroupAverage, compute_fingerprint
 from rolecall.architectures.base.host import merging
-from rolecall.architectures.base.peers.catching_up import RejoiningReplica
-from rolecall.architectures.base.peers.matchmaking import Matchmaker
+from rolecall.architectures.base.peers.catching_up import CommonModel, RejoiningReplica
+from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker
 from rolecall.architectures.base.peers.peer import Peer
 from rolecall.architectures.base.peers.replicas import NotFinite
 from rolecall.architectures.base.training.local import list_user_objectives
@@ -26,6 +27,13 @@ class CatchUpPeer(ElasticAllReduce, Peer):
     """
 
     peer_replicas: rc.Group[RejoiningReplica] = rc.many("members")
+    _needs_common_model: ClassVar[bool] = False
+    """Whether differences between the peers' models would outlast an average, as they do an average of gradients.
+
+    After a short fault, two groups can make the same step. When they meet again, the smaller one has to catch up.
+    """
+    _kept_in_snapshots = ("_origin",)
+    _next_origin = ""  # stored with the model, when the round ends
     _reachable: tuple[rc.RoleId, ...] = ()
     _checked_round: int | None = None
     _has_warned_of_rounding = False
@@ -46,6 +54,23 @@ class CatchUpPeer(ElasticAllReduce, Peer):
         if self.codec is not None and not self._has_warned_of_rounding:
             await self._warn_of_rounding(params, round)
         return None if average is None else average.values
+
+    async def _attempt_until_done(self, mine: Tensors, request: JoinRequest) -> GroupAverage | None:
+        average = await super()._attempt_until_done(mine, request)
+        if self._needs_common_model and request.among is None:
+            self._next_origin = "" if average is None else compute_fingerprint(list(map(str, average.weights)))
+        return average
+
+    async def finish_round(self, params: Tensors) -> None:
+        self._origin, self._next_origin = self._next_origin, ""
+        await super().finish_round(params)
+
+    def describe_model(self) -> CommonModel:
+        return structs.replace(super().describe_model(), origin=self._origin)
+
+    async def adopt_model(self, found: CommonModel) -> None:
+        self._origin = self._next_origin = found.origin
+        await super().adopt_model(found)
 
     async def _train_stepwise(
         self, train: Callable[[Tensors, int], Awaitable[Tensors]], params: Tensors, round: int

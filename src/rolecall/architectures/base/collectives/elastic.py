@@ -59,6 +59,11 @@ class _Abandoned(Exception):
     """Raised when the exchange has failed at another member."""
 
 
+def compute_fingerprint(value: object) -> str:
+    """Return 16 characters that identify plain data in every process."""
+    return hashlib.blake2b(msgspec.msgpack.encode(value), digest_size=8).hexdigest()
+
+
 def _describe_abandonment(why: str | None) -> Exception:
     return TimeoutError() if why is None else _Abandoned(why)
 
@@ -103,6 +108,8 @@ class ElasticAllReduce(PartReducer, Matchmaker):
     reducers: rc.Group[PartReducer] = rc.many("members")
     survivors: rc.Group[ElasticAllReduce] = rc.many("members")
     _was_late = False
+    _origin = ""
+    """The fingerprint of the group that has made the role's model, if that is known and all must have the same."""
     _last_average: GroupAverage | None = None
     _exchange: _Exchange | None = None
 
@@ -144,7 +151,9 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         """Like `all_reduce`, but also return the contributing members. Return None if this member is too late."""
         expected = None if among is None else tuple(sorted(set(among), key=natural_key))
         await self._check_arguments(mine, step, expected, weight)
-        layout = hashlib.blake2b(msgspec.msgpack.encode(mine.spec), digest_size=8).hexdigest()
+        layout = compute_fingerprint(mine.spec)
+        if self._origin and among is None:
+            layout = f"{layout[:8]}/{self._origin[:7]}"  # of the same length, so that simulated times stay the same
         round = step + 1 if round is None else round
         request = JoinRequest(step, 0, expected, float(weight), layout, round, self.bandwidth)
         average = await self._attempt_until_done(mine, request)

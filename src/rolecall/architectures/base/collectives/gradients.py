@@ -44,6 +44,7 @@ class SharedStepPeer(CatchUpPeer):
 
     state = rc.State(SharedStepState)
     shares_optimizer = True
+    _needs_common_model = True
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client", "on_result")
 
     def _list_model_needs(self) -> list[ModelNeed]:
@@ -106,6 +107,7 @@ class CommonStepping(rc.Extension, RejoiningReplica):
 
     outer_optimizer: ServerOptimizer | None = rc.element(optional=True)
     common_state = OptionalState(CommonState)
+    _needs_common_model = True
     next_common_state: CommonState | None = None
     content_before_step: list[Array] | None = None
     """The outer optimizer's own state before a step of the current round."""

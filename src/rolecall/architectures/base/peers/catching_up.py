@@ -39,6 +39,7 @@ class CommonModel(msgspec.Struct, frozen=True):
         params: None if the peer must not disclose its model, or has none yet.
         memory: the optimizer state, if all peers take identical steps.
         extra: architecture-specific plain data.
+        origin: identifies the all-reduce group that has made the model, if its peers track that.
     """
 
     round: int
@@ -46,6 +47,7 @@ class CommonModel(msgspec.Struct, frozen=True):
     memory: Tensors = NO_TENSORS
     extra: Any = None
     stopping: StoppingState | None = None
+    origin: str = ""
 
 
 class PeerGreeting(msgspec.Struct, frozen=True):

@@ -44,7 +44,8 @@ class JoinRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         among: the members that it expects, or None for all.
-        layout: a fingerprint of its tensors. Only members with the same fingerprint are grouped.
+        layout: a fingerprint of its tensors. Only members with the same fingerprint are grouped. After a slash, it may
+            name the origin of the member's model; those of another origin than most are too late.
         round: the round for which absent members are reported.
         bandwidth: the member's bandwidth, for `divide_work`.
         unreachable: the roles that it has lost, or that do not answer it.
@@ -415,7 +416,8 @@ class Matchmaker(Tolerant):
         due_s = max([due_s, *(desk.held_up_s[who] + deadline_s for who in absent if who in desk.held_up_s)])
         if absent and anyio.current_time() < due_s:
             return due_s
-        cut_off = choose_cut_off({who: ticket.request.unreachable for who, ticket in ready.items()})
+        cut_off = _choose_diverged({who: ticket.request for who, ticket in ready.items()})
+        cut_off |= choose_cut_off({who: each.request.unreachable for who, each in ready.items() if who not in cut_off})
         desk.missed.update(dict.fromkeys([*absent, *cut_off], request.step))
         if len(ready) == 1 and len(self.members) > 2 and self._silent is not None:
             absent = [who for who in absent if who not in self._silent[1]]  # this member may be the one cut off
@@ -437,7 +439,7 @@ class Matchmaker(Tolerant):
         """Tell the members their group. Those whose tensors differ from the majority's get a group of their own."""
         by_layout: dict[str, dict[rc.RoleId, JoinRequest]] = {}
         for who, ticket in ready.items():
-            by_layout.setdefault(ticket.request.layout, {})[who] = ticket.request
+            by_layout.setdefault(ticket.request.layout.partition("/")[0], {})[who] = ticket.request
         majority = max(by_layout.values(), key=len)
         for requests in by_layout.values():
             first, request = next(iter(requests.items()))
@@ -465,6 +467,14 @@ def choose_cut_off(unreachable: Mapping[rc.RoleId, Collection[rc.RoleId]]) -> di
         excluded[worst] = rc.errors.RoleLost(worst, f"the link between {other.home} and {worst.home} is broken", "none")
         links -= {frozenset((who, worst)) for who in ranks}
     return excluded
+
+
+def _choose_diverged(requests: Mapping[rc.RoleId, JoinRequest]) -> dict[rc.RoleId, rc.errors.RoleLost]:
+    """Return the members whose model has another origin than most; of equally many, the first member's stays."""
+    origins = {who: origin for who, each in requests.items() if (origin := each.layout.partition("/")[2])}
+    kept = statistics.mode(origins.values()) if origins else ""
+    why = "it has made the last step with another group"
+    return {who: rc.errors.RoleLost(who, why, "none") for who, origin in origins.items() if origin != kept}
 
 
 @dataclass
