@@ -46,7 +46,7 @@ from rolecall.architectures.base.tolerance import answered
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable, added_later, with_default
 from rolecall.core.tensors import Tensors
-from rolecall.learn.merging import keep_parts
+from rolecall.learn.merging import count_needed_updates, keep_parts
 
 __all__ = ("Adopted", "Cluster", "ETreeCoordinator", "LayerStages", "Relocated", "Reorganized", "app", "tree")
 
@@ -71,7 +71,10 @@ class Cluster(LayeredCollectiveAggregator):
     @rc.service
     async def adopt(self, children: list[rc.RoleId]) -> None:
         """Train with these children from the next step on."""
-        self.adopted, self.state.expected = Adopted(children), 0
+        # Without `smallest_group`, only the earlier steps show that losses have made the group too small for the rule.
+        rule = vars(self).get("rule")  # reading the element would count as applying it
+        needed = 0 if rule is None else count_needed_updates(rule)
+        self.adopted, self.state.expected = Adopted(children), min(self.state.expected, needed)
 
     @property
     def own(self) -> rc.Group[Learner]:

@@ -57,7 +57,7 @@ class TreeHead(_TreeParent):
     """Base class of the inner nodes (heads) of a tree, which can adopt the children of a lost head."""
 
     smallest_group: int | None = rc.element(optional=True)
-    """The fewest children that a head of its layer has in the complete tree; with fewer, some are absent."""
+    """The fewest children that a head of its layer has in the complete tree; its rule counts the others as failed."""
     _assigned: list[rc.RoleId] | None = None  # no state: it is sent again in each round
     _kept_in_moves = ("_assigned",)
     _given_fraction = 1.0
