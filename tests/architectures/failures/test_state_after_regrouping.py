@@ -7,6 +7,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import allreduce, dedloc, edgegossip, etree, fedat, gossip, hfl, ifca, prsgd, rna
+from rolecall.architectures.base import CommonModel
 from rolecall.learn import MLP, ArrayDataset, FedAvgM, Median, TorchModel
 
 
@@ -60,6 +61,22 @@ def test_workers_agree_again_after_two_groups_have_made_one_step(builder, device
     (kind, at_s, for_s), rows = fault, np.eye(len(devices))
     app = builder.app(*with_gradients(rows), rounds=16, lr=1.0, devices=devices, network="wifi", seed=1, **options)
     history = run(app, lambda sim: getattr(sim.at(at_s), kind)("node1", for_s=for_s), seed)
+    assert all(model == history.final for model in history.models.values())
+
+
+class OwnDescription(dedloc.DeDLOCWorker):
+    def describe_model(self):
+        found = super().describe_model()
+        return CommonModel(found.round, found.params, found.memory)
+
+
+def test_worker_whose_download_names_no_group_joins_the_others_again():
+    options = {"rounds": 16, "lr": 1.0, "devices": FAST, "target_batch_size": 8, "deadline_s": 0.3, "seed": 1}
+    app = dedloc.app(*with_gradients(np.eye(3)), trainer=OwnDescription, **options)
+    history = run(app, lambda sim: sim.at(0.4).pause("node3", for_s=1.5))
+    assert any("caught_up" in each.values for each in history.metrics)
+    assert sum("left_out" in each.values for each in history.metrics) < 8
+    assert not any("WrongType" in each.values.get("why", "") for each in history.metrics)
     assert all(model == history.final for model in history.models.values())
 
 
@@ -148,10 +165,13 @@ def test_ifca_client_sends_no_residual_to_another_cluster():
     )
 
 
+@pytest.mark.parametrize("is_element", [False, True])
 @pytest.mark.parametrize("lost", [["node6"], ["node3", "node6"]])
-def test_etree_keeps_its_rule_when_smaller_groups_are_formed(lost):
+def test_etree_keeps_its_rule_when_smaller_groups_are_formed(lost, is_element):
     options = {"clusters": (2,), "steps": (1,), "rounds": 12, "local_steps": 1, "devices": "edge", "seed": 1}
-    app = etree.app(MLP, "digits", clients=6, rule=Median(), organize_every=2, **options)
+    app = etree.app(MLP, "digits", clients=6, rule=None if is_element else Median(), organize_every=2, **options)
+    if is_element:
+        app = rc.replace(app, "node*/cluster1", rule=Median())
     history = run(app, lambda sim: [sim.at(0.5).crash(node, how="reset") for node in lost])
     excluded = {each.values["left_out"] for each in history.metrics if "left_out" in each.values}
     assert not any("cluster" in who for who in excluded)

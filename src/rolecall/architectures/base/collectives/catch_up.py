@@ -30,10 +30,10 @@ class CatchUpPeer(ElasticAllReduce, Peer):
     _needs_common_model: ClassVar[bool] = False
     """Whether differences between the peers' models would outlast an average, as they do an average of gradients.
 
-    After a short fault, two groups can make the same step. When they meet again, the smaller one has to catch up.
+    After a short fault, two groups can make the same step. When they meet again, one of them has to catch up.
     """
-    _kept_in_snapshots = ("_origin",)
-    _next_origin = ""  # stored with the model, when the round ends
+    _kept_in_snapshots = ("_model_origin",)
+    _next_model_origin = ""  # stored with the model, when the round ends
     _reachable: tuple[rc.RoleId, ...] = ()
     _checked_round: int | None = None
     _has_warned_of_rounding = False
@@ -58,18 +58,18 @@ class CatchUpPeer(ElasticAllReduce, Peer):
     async def _attempt_until_done(self, mine: Tensors, request: JoinRequest) -> GroupAverage | None:
         average = await super()._attempt_until_done(mine, request)
         if self._needs_common_model and request.among is None:
-            self._next_origin = "" if average is None else compute_fingerprint(list(map(str, average.weights)))
+            self._next_model_origin = "" if average is None else compute_fingerprint(list(map(str, average.weights)))
         return average
 
     async def finish_round(self, params: Tensors) -> None:
-        self._origin, self._next_origin = self._next_origin, ""
+        self._model_origin, self._next_model_origin = self._next_model_origin, ""
         await super().finish_round(params)
 
     def describe_model(self) -> CommonModel:
-        return structs.replace(super().describe_model(), origin=self._origin)
+        return structs.replace(super().describe_model(), origin=self._model_origin)
 
     async def adopt_model(self, found: CommonModel) -> None:
-        self._origin = self._next_origin = found.origin
+        self._model_origin = self._next_model_origin = found.origin
         await super().adopt_model(found)
 
     async def _train_stepwise(

@@ -34,7 +34,7 @@ from rolecall.architectures.base.collectives.parts import (
 )
 from rolecall.architectures.base.host import find_last_transfer, merging
 from rolecall.architectures.base.peers.changing_graphs import present_among
-from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster
+from rolecall.architectures.base.peers.matchmaking import JoinRequest, Matchmaker, Roster, join_layout
 from rolecall.architectures.base.tolerance import without_waiting
 from rolecall.core.error_summary import summarize_for_others
 from rolecall.core.errors import CallerError, summary_of
@@ -108,7 +108,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
     reducers: rc.Group[PartReducer] = rc.many("members")
     survivors: rc.Group[ElasticAllReduce] = rc.many("members")
     _was_late = False
-    _origin = ""
+    _model_origin = ""
     """The fingerprint of the group that has made the role's model, if that is known and all must have the same."""
     _last_average: GroupAverage | None = None
     _exchange: _Exchange | None = None
@@ -151,9 +151,7 @@ class ElasticAllReduce(PartReducer, Matchmaker):
         """Like `all_reduce`, but also return the contributing members. Return None if this member is too late."""
         expected = None if among is None else tuple(sorted(set(among), key=natural_key))
         await self._check_arguments(mine, step, expected, weight)
-        layout = compute_fingerprint(mine.spec)
-        if self._origin and among is None:
-            layout = f"{layout[:8]}/{self._origin[:7]}"  # of the same length, so that simulated times stay the same
+        layout = join_layout(compute_fingerprint(mine.spec), self._model_origin if among is None else "")
         round = step + 1 if round is None else round
         request = JoinRequest(step, 0, expected, float(weight), layout, round, self.bandwidth)
         average = await self._attempt_until_done(mine, request)

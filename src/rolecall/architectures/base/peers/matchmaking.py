@@ -44,8 +44,7 @@ class JoinRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         among: the members that it expects, or None for all.
-        layout: a fingerprint of its tensors. Only members with the same fingerprint are grouped. After a slash, it may
-            name the origin of the member's model; those of another origin than most are too late.
+        layout: a fingerprint of its tensors. Only members with the same fingerprint are grouped; see `join_layout`.
         round: the round for which absent members are reported.
         bandwidth: the member's bandwidth, for `divide_work`.
         unreachable: the roles that it has lost, or that do not answer it.
@@ -439,7 +438,7 @@ class Matchmaker(Tolerant):
         """Tell the members their group. Those whose tensors differ from the majority's get a group of their own."""
         by_layout: dict[str, dict[rc.RoleId, JoinRequest]] = {}
         for who, ticket in ready.items():
-            by_layout.setdefault(ticket.request.layout.partition("/")[0], {})[who] = ticket.request
+            by_layout.setdefault(_split_layout(ticket.request.layout)[0], {})[who] = ticket.request
         majority = max(by_layout.values(), key=len)
         for requests in by_layout.values():
             first, request = next(iter(requests.items()))
@@ -469,11 +468,24 @@ def choose_cut_off(unreachable: Mapping[rc.RoleId, Collection[rc.RoleId]]) -> di
     return excluded
 
 
+def join_layout(tensors: str, origin: str) -> str:
+    """Return a request's `layout` for the fingerprints of the tensors and of the group that has made their model.
+
+    An empty `origin` fits every group. Both share 16 characters, since a longer request would change simulated times.
+    """
+    return f"{tensors:8.8}/{origin:7.7}"
+
+
+def _split_layout(layout: str) -> tuple[str, str]:
+    tensors, _, origin = layout.partition("/")
+    return tensors, origin.strip()
+
+
 def _choose_diverged(requests: Mapping[rc.RoleId, JoinRequest]) -> dict[rc.RoleId, rc.errors.RoleLost]:
     """Return the members whose model has another origin than most; of equally many, the first member's stays."""
-    origins = {who: origin for who, each in requests.items() if (origin := each.layout.partition("/")[2])}
+    origins = {who: origin for who, each in requests.items() if (origin := _split_layout(each.layout)[1])}
     kept = statistics.mode(origins.values()) if origins else ""
-    why = "it has made the last step with another group"
+    why = "its model is from a step of another group"
     return {who: rc.errors.RoleLost(who, why, "none") for who, origin in origins.items() if origin != kept}
 
 
