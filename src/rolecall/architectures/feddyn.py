@@ -8,7 +8,7 @@ all clients to the mean model. All clients have the same weight, as in the paper
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
@@ -89,7 +89,8 @@ class ConfirmingClient(rc.Extension, Trainer):
     def busy(self) -> Generator[None]:
         self.training.memory = self._select_memory(is_sum=False) | (self.own_sum.total or NO_TENSORS) or None
         self._has_trained = True
-        warn_of_clipping("feddyn", self.model, list_user_objectives(self))
+        _refuse_second_regularizer(objectives := list_user_objectives(self))
+        warn_of_clipping("feddyn", self.model, objectives)
         if isinstance(uplink := getattr(self, "uplink", None), UplinkState):  # a residual is a part of the changes
             if self.own_sum.codec is not None:
                 uplink.codec = self.own_sum.codec or None
@@ -162,10 +163,14 @@ class DynamicCoordinator(Coordinator):
         return mean.replace(corrected.replace(idle) if idle else corrected)
 
 
-def _assemble(build: Build) -> rc.App:
-    if any(isinstance(each, DynamicRegularizer) for each in read_objectives(build["objective"])):
+def _refuse_second_regularizer(objectives: Iterable[Objective]) -> None:
+    if any(isinstance(each, DynamicRegularizer) for each in objectives):
         problem = "feddyn already has a DynamicRegularizer, and a second one would count each change twice"
         raise rc.errors.ConfigError("objective", problem, hint="Remove it, and give alpha=")
+
+
+def _assemble(build: Build) -> rc.App:
+    _refuse_second_regularizer(read_objectives(build["objective"]))
     plain = fedavg.assemble_variant(build, {"rule": rc.ElementSpec(WeightedMean, options={"weighting": "equal"})})
     for word in filter(build.get, ("transforms", "rule")):
         logger.warning(_ALTERED, word, "Remove it, or use fedprox")

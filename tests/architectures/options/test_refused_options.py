@@ -6,6 +6,7 @@ import pytest
 
 import rolecall as rc
 from rolecall.architectures import allreduce, feddyn, ifca, local_only
+from rolecall.architectures.base import Trainer
 from rolecall.core.notices import forget_warnings
 from rolecall.errors import ConfigError
 from rolecall.learn import LogisticRegression
@@ -60,3 +61,11 @@ def test_local_steps_of_a_worker_that_takes_none_get_a_warning(change, warnings,
 def test_feddyn_refuses_a_second_regularizer():
     with pytest.raises(ConfigError, match=r"DynamicRegularizer.*alpha="):
         build(feddyn, objective=feddyn.DynamicRegularizer(0.1))
+
+
+def test_feddyn_refuses_a_second_regularizer_of_a_trainer():
+    class Regularized(Trainer):
+        own_objective = feddyn.DynamicRegularizer(0.1)
+
+    with pytest.raises((ConfigError, rc.errors.ApplicationFailed), match=r"DynamicRegularizer.*alpha="):
+        rc.run_sync(build(feddyn, trainer=Regularized), engine="sim")
