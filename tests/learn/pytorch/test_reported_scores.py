@@ -66,12 +66,45 @@ def test_peers_count_by_their_labels_in_the_accuracy_and_by_their_rows_in_an_own
         assert history.last(name) == pytest.approx(np.average(own, weights=weights))
 
 
-def test_a_peer_whose_labels_are_all_ignored_does_not_count_in_the_loss():
-    data, unlabelled = make_tagged(6, 0, 1), make_tagged(0, 0, 2)
-    app = dpsgd.app(make_tagger(), [(data, data), (data, data), (data, unlabelled)], rounds=2, early_stopping=5)
+def mean_over_labels(outputs, targets):
+    return F.cross_entropy(outputs.mT, targets)
+
+
+@pytest.mark.parametrize("loss", [None, mean_over_labels])
+def test_a_peer_whose_labels_are_all_ignored_does_not_count_in_the_loss(loss):
+    data, unlabelled, model = make_tagged(6, 0, 1), make_tagged(0, 0, 2), TorchModel(make_tagger(), loss=loss)
+    app = dpsgd.app(model, [(data, data), (data, data), (data, unlabelled)], rounds=2, early_stopping=5)
     history = run(app)
     own = [history.last("client_loss", role=f"node{number}/worker") for number in (1, 2)]
     assert history.last("client_loss") == pytest.approx(np.mean(own))
+
+
+def pad_with_unlabelled(data, copies):
+    return ArrayDataset(np.tile(data.x, (copies, 1)), np.concatenate([data.y, np.full(((copies - 1) * 40, 20), -100)]))
+
+
+def test_an_own_loss_is_tested_on_the_batches_that_have_labels():
+    data, net = make_tagged(6, 0.3, 1), make_tagger()
+    model = TorchModel(net, loss=mean_over_labels)
+    expected = mean_over_labels(net(torch.tensor(data.x)), torch.tensor(data.y)).item()
+    assert model.evaluate(model.parameters(), pad_with_unlabelled(data, 100)).loss == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("accumulate", [1, 3])
+def test_an_own_loss_trains_like_the_default_on_batches_without_labels(accumulate):
+    data, histories = [pad_with_unlabelled(make_tagged(6, 0.3, seed), 2) for seed in (1, 2)], []
+    for loss in None, mean_over_labels:
+        model = TorchModel(make_tagger(), loss=loss, accumulate=accumulate)
+        histories.append(run(fedavg.app(model, data, test=data[0], rounds=2, batch_size=1, lr=0.5)))
+    default, own = histories
+    assert own.final.distance(default.final) < 1e-5
+    assert own.last("train_loss") == pytest.approx(default.last("train_loss"))
+
+
+def test_an_own_loss_that_is_not_a_number_on_labels_is_reported():
+    model = TorchModel(make_tagger(), loss=lambda outputs, targets: outputs.sum() * math.nan)
+    score = model.evaluate(model.parameters(), make_tagged(6, 0.3, 1))
+    assert math.isnan(score.loss) and score.labels is None
 
 
 def score_grey_values(metrics):

@@ -137,6 +137,20 @@ class Criterion:
         """Return how much the mean loss of a batch of so many samples counts beside that of others."""
         return samples
 
+    def weigh(self, value: torch.Tensor, outputs: Any, targets: Any, samples: int) -> float:
+        """Return `counted`, or 0 where the user's function has returned NaN as its mean over no labels."""
+        if self.is_function and bool(value.isnan()) and self._lacks_labels(scores(outputs), targets):
+            return 0
+        return self.counted(outputs, targets, samples)
+
+    def _lacks_labels(self, outputs: Any, targets: Any) -> bool:
+        """Return whether all targets are one label that is not a class, such as 255, and the scores are finite."""
+        if not isinstance(outputs, torch.Tensor) or not isinstance(targets, torch.Tensor):
+            return False
+        if self._as_classes(outputs, targets) is None or len(torch.unique(targets)) > 1:
+            return False
+        return not self._hits(outputs, targets).numel() and bool(outputs.isfinite().all())
+
     def hits(self, outputs: Any, targets: Any) -> torch.Tensor:
         """Return for each target that counts whether it was predicted; nothing where there are no classes."""
         found = scores(outputs)
@@ -385,8 +399,8 @@ class NextToken(Criterion):
             return self._loss(outputs, targets)
         return self._loss(*_shifted(outputs, targets))
 
-    def counted(self, outputs: Any, targets: Any, samples: int) -> float:
-        return self._loss.counted(*_shifted(outputs, targets), samples)
+    def weigh(self, value: torch.Tensor, outputs: Any, targets: Any, samples: int) -> float:
+        return self._loss.weigh(value, *_shifted(outputs, targets), samples)
 
     def hits(self, outputs: Any, targets: Any) -> torch.Tensor:
         found, labels = _shifted(outputs, targets)

@@ -318,7 +318,7 @@ def _backward_part(
             raise
         loss = loss.for_batch(inputs, targets)
         value = loss(outputs, targets)
-        weight = loss.counted(outputs, targets, len(batch)) if is_part and not loss.is_sum else 1
+        weight = loss.weigh(value, outputs, targets, len(batch)) if is_part and not loss.is_sum else 1
         total = value
         if minimization is not None:
             with technique.casting(module):
@@ -330,8 +330,8 @@ def _backward_part(
     if measurement is not None:
         measurement.add(outputs, targets, loss)
     mean = value.item()
-    if not is_part:
-        weight = loss.counted(outputs, targets, len(batch)) if math.isnan(mean) else len(batch)  # NaN: none may count
+    if not is_part:  # a mean over no labels is NaN
+        weight = loss.weigh(value, outputs, targets, len(batch)) if math.isnan(mean) else len(batch)
     return mean, weight
 
 
@@ -396,7 +396,8 @@ def score(
 
     def add(inputs: Inputs, outputs: Any, targets: Any, samples: int) -> None:
         of_batch = loss.for_batch(inputs, targets)
-        value, counted = of_batch(outputs, targets).item(), of_batch.counted(outputs, targets, samples)
+        computed = of_batch(outputs, targets)
+        value, counted = computed.item(), of_batch.weigh(computed, outputs, targets, samples)
         losses.add(value / counted if loss.is_sum and counted else value, counted)
         found = of_batch.hits(outputs, targets)
         hits.add(found.cpu().to(torch.float64).mean().item(), found.numel())  # Apple's GPUs have no float64
