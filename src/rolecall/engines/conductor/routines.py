@@ -70,7 +70,7 @@ class Routines:
         """
         started = calls(self._run.app)
         self._tasks = tasks
-        self._run.observers.append(self._run.outcome.observe)
+        self._run.observers.extend([self._run.outcome.observe, self._run.scores.observe])
         self.deployer.open(tasks)
         if self._run.policies.any_restarts:
             self._run.observers.append(self._note_pause)

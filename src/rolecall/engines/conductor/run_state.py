@@ -11,6 +11,7 @@ from typing import Any
 import anyio
 import msgspec
 
+from rolecall.app.main_metric import read_main_metric
 from rolecall.app.name_patterns import copy_for_node
 from rolecall.app.population import samples_of
 from rolecall.app.portable import FOLDED, Packed, apart, portable_spec
@@ -27,6 +28,7 @@ from rolecall.core.role import Role
 from rolecall.core.tensors import Tensors
 from rolecall.engines.conductor.admission import PatternAdmission
 from rolecall.engines.conductor.outcome import RunOutcome
+from rolecall.engines.conductor.peer_scores import PeerScores
 from rolecall.engines.handle import CONDUCTOR
 from rolecall.engines.node.best import BestModel
 from rolecall.engines.node.reports import DeployRequest
@@ -158,7 +160,7 @@ class RunState:
         self.any_returned = anyio.Event()
         self.failure: Exception | None = None
         self._last_failure = ""
-        self.outcome = RunOutcome()
+        self.outcome, self.scores = RunOutcome(), PeerScores(read_main_metric(self.app))
         self.routines = 0
         """The number of start calls and main routines that are at work."""
         self.on_routine_ended: Callable[[], None] = lambda: None

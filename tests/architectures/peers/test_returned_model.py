@@ -1,0 +1,50 @@
+"""A run without a server reports the mean score of its peers, and returns the model of one of them."""
+
+import numpy as np
+import pytest
+import torch
+from msgspec import structs
+
+import rolecall as rc
+from rolecall.architectures import adpsgd, fedavg, gossip
+from rolecall.learn import ArrayDataset, TorchModel
+
+POINTS = np.array([[1, 0], [-1, 0], [0, 1], [0, -1]], "f4")
+TEST = ArrayDataset(POINTS, np.array([0, 1, 2, 3]))
+OWN_CLASS = [ArrayDataset(POINTS[[label] * 4], np.full(4, label), 4) for label in range(4)]
+SLOW_FIRST, SLOW_LAST = [0.2, 1, 1, 1], [1, 1, 1, 0.2]
+
+
+def build(builder, devices, **options):
+    torch.manual_seed(0)
+    model = TorchModel(torch.nn.Linear(2, 4), weight_decay=0.1)
+    return builder.app(model, OWN_CLASS, test=TEST, rounds=60, lr=0.5, devices=devices, seed=1, **options)
+
+
+def list_warnings(caplog):
+    return [text for text in caplog.messages if "returns the model of" in text]
+
+
+@pytest.mark.parametrize("metric", ["accuracy", "loss"])
+def test_a_returned_model_that_is_much_worse_than_the_mean_is_named(metric, caplog):
+    history = rc.run_sync(build(gossip, SLOW_FIRST, fanout=3, main_metric=metric), engine="sim")
+    (text,) = list_warnings(caplog)
+    own = {f"node{number}": history.last(metric, role=f"node{number}/worker") for number in (1, 2, 3, 4)}
+    best = (max if metric == "accuracy" else min)(own, key=own.get)
+    assert f"node1, whose last {metric} is {own['node1']:.3g}" in text
+    assert f"the mean of 4 peers is {history.last(metric):.3g}" in text
+    assert f"{best} has {own[best]:.3g}" in text
+    assert history.final == history.models["node1/worker"]
+
+
+def test_the_peer_is_found_if_another_role_of_its_node_holds_the_model(caplog):
+    rc.run_sync(build(adpsgd, SLOW_FIRST, topology="complete", main_metric="loss"), engine="sim")
+    (text,) = list_warnings(caplog)
+    assert "model of node1," in text and text.endswith("/aggregator")
+
+
+def test_a_good_model_gets_no_warning(caplog):
+    rc.run_sync(build(gossip, SLOW_LAST, fanout=3), engine="sim")
+    rc.run_sync(structs.replace(build(gossip, SLOW_FIRST, fanout=3), model="node2/worker"), engine="sim")
+    rc.run_sync(build(fedavg, SLOW_FIRST), engine="sim")
+    assert not list_warnings(caplog)
