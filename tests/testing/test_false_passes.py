@@ -229,3 +229,13 @@ def test_shrinking_keeps_to_the_same_failure():
             assert len(sim.metrics) == 11, "the bug"
 
     assert "the bug" in fail(test, fail(test)[1])[0]
+
+
+@pytest.mark.parametrize(("of_loop", "of_simulation", "warnings"), [(0, None, 1), (3, None, 0), (0, 3, 0)])
+def test_a_replaced_seed_of_the_application_is_named(of_loop, of_simulation, warnings, caplog):
+    async def main():
+        async with rc.simulation(fedavg.app(MLP, "digits", clients=2, rounds=1, seed=3), seed=of_simulation) as sim:
+            await sim.finished()
+
+    rc.simulate(main, seed=of_loop)
+    assert sum("seed 3 is replaced by 0" in text for text in caplog.messages) == warnings

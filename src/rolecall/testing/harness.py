@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -13,6 +14,7 @@ from typing import Any, Literal, Self, cast
 
 import anyio
 
+from rolecall.app.files import load
 from rolecall.app.importing import require_no_import
 from rolecall.app.spec import App, OnFailure
 from rolecall.app.structure import device_of, first_nodes
@@ -40,6 +42,7 @@ from rolecall.testing.checks import Check, Checks, Eventually
 from rolecall.testing.checks import InvariantViolated as InvariantViolated
 from rolecall.testing.seeds import RECORD
 
+logger = logging.getLogger(__name__)
 WITHIN_S = 60.0
 """Default time for a condition to become true."""
 FAULTS_S = 60.0
@@ -111,7 +114,11 @@ class Simulation:
                 hint="Mark the test `@pytest.mark.simulation`, or run it with `rc.simulate(main)`",
             )  # fmt: skip
         seed = self._seed if self._seed is not None else loop.seed
-        self._deployed = prepare(self._app, self._overrides, seed, self._heartbeat_timeout_s, self._on_failure)
+        app = self._app if isinstance(self._app, App) else load(self._app)
+        if self._seed is None and app.seed not in (None, seed) and RECORD.get() is None:  # a test's seeds vary it
+            text = "the application's seed %s is replaced by %d, that of rc.simulate. Give rc.simulation a seed="
+            logger.warning(text, app.seed, seed)
+        self._deployed = prepare(app, self._overrides, seed, self._heartbeat_timeout_s, self._on_failure)
         catch_up()  # with the modules that the roles have imported
         run = self._run = RunState(
             self._deployed, [self._record, *self._observers], verify_messages=self._verify_messages, stop=self._stop,

@@ -311,7 +311,8 @@ def simulate(
 
     Args:
         main: called without arguments.
-        seed: chooses the order in which tasks that are ready at once take their steps.
+        seed: chooses the order in which tasks that are ready at once take their steps. It also replaces the seed of the
+            application in each `rc.simulation` that is given none.
         order: `fifo`, as on a real loop; `shuffled`, uniformly; or `adversarial`, where some tasks are always late.
         threads: `refuse` work for worker threads, or run it `inline`.
         instant_steps: the limit of steps at one instant.
