@@ -43,7 +43,7 @@ class Variates(msgspec.Struct):
 
     of: dict[rc.RoleId, Variate] = {}
     failures: dict[rc.RoleId, int] = {}
-    """How often in a row some of them have failed."""
+    """How often in a row some of them have failed or been away."""
     patience: dict[rc.RoleId, int] = {}
     """The failures in a row that cost a client its variate. It doubles each time, or a flaky one would never settle."""
 
@@ -83,13 +83,13 @@ class ControlledCoordinator(Coordinator):
         return await self.call_round(called, ControlledTrainer.train_controlled, params, round, controls)
 
     def _close_round(self, good: Mapping[rc.RoleId, Any], failures: dict[rc.RoleId, Exception], round: int) -> None:
-        """Forget the variate of a client that keeps failing: the others' corrections would no longer cancel."""
+        """Forget the variate of a client that keeps failing or is away; an outdated one misleads all the others."""
         super()._close_round(good, failures, round)
         self._had_updates = bool(good)
         counts, patience = self.variates.failures, self.variates.patience
         for who in good:
             counts.pop(who, None)
-        for who in failures.keys() & self.variates.of.keys():
+        for who in [who for who in self.variates.of if who in failures or who not in self.trainers]:
             counts[who] = counts.get(who, 0) + 1
             if counts[who] == patience.get(who, _MOST_FAILURES):
                 patience[who] = 2 * counts.pop(who)

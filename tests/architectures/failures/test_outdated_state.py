@@ -7,8 +7,10 @@ import pytest
 import torch
 
 import rolecall as rc
-from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, prsgd, ps, scaffold, ssp, wagma
+from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, fedasync, fedavg, prsgd, ps, scaffold, ssp, wagma
+from rolecall.architectures.base import Trainer
 from rolecall.learn import ArrayDataset, TorchModel, Transform
+from rolecall.learn.privacy import LocalDP
 
 DATA = ArrayDataset(np.zeros((32, 1), "f"), np.zeros((32, 1), "f"))
 
@@ -149,3 +151,59 @@ def test_peer_that_catches_up_keeps_the_second_moments_of_its_optimizer():
     history = run_with_outages(app, {"node1": (4, 6)})
     returned = history.last("caught_up", "node1/worker")
     assert max(loss for round, loss in history.curve("loss", role="node2/worker") if round > returned) < 0.01
+
+
+def test_scaffold_forgets_the_variate_of_a_client_that_is_away_for_long():
+    inputs = np.random.default_rng(0).standard_normal((10, 40, 20)).astype("f")
+    sites = [ArrayDataset(x, x @ np.linspace(1, 3, 20, dtype="f")[:, None]) for x in inputs]
+    model = TorchModel(lambda: torch.nn.Linear(20, 1, bias=False), loss="mse")
+    options = {"rounds": 64, "fraction": 0.3, "epochs": 3, "batch_size": 40, "lr": 0.05, "devices": [1], "seed": 1}
+    app = scaffold.app(model, sites, test=sites[0], **options)
+    plain = run_with_outages(app, {}, "continue")
+    ends_s = {each.values["round"]: each.time_s for each in plain.metrics if "loss" in each.values}
+    node = next(each.role.home for each in plain.metrics if "trained" in each.values)
+    history = run_with_outages(app, {node: (ends_s[2], ends_s[55] - ends_s[2])}, "continue")
+    assert history.last("round", f"{node}/trainer") > 55
+    assert max(loss for round, loss in history.curve("loss") if round > 55) < 1e-6
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("secure", [None, "secagg"])
+@pytest.mark.parametrize("fault", ["pause", "restart"])
+def test_client_without_the_clipping_bound_of_the_round_sends_no_update(fault, secure):
+    class Watching(Trainer):
+        async def fitted(self, params, step, seed):
+            bounds[self.round, self.id] = self.clipping.get_bound(self.privacy)
+            return await super().fitted(params, step, seed)
+
+    def run(add_faults):
+        async def main():
+            async with rc.simulation(app) as sim:
+                add_faults(sim)
+                return await sim.finished()
+
+        return rc.simulate(main, seed=1, threads="inline")
+
+    def disturb(sim):
+        if fault == "pause":
+            return sim.at(start_s - 0.001).pause("client1", for_s=1.2)
+        sim.at(start_s - 0.001).pause("client2", for_s=0.9)  # the server waits for it, while another one restarts
+        sim.at(start_s + 0.3).crash("client1", how="reset", for_s=0.1)
+
+    bounds, model = {}, TorchModel(torch.nn.Linear(1, 1), loss="mse")
+    privacy = LocalDP(0.2, clip=50, quantile=0.5, clip_lr=0.5, noise_seed=1)
+    options = {"rounds": 4, "devices": [1], "network": "lte", "deadline_s": 1, "trainer": Watching, "seed": 1}
+    app = fedavg.app(model, [DATA] * 5, test=DATA, privacy=privacy, secure=secure, **options)
+    start_s = max(each.time_s for each in run(lambda sim: None).metrics if "clip" in each.values)
+    bounds.clear()
+    history = run(disturb)
+    current = [who for (round, who), bound in bounds.items() if round == 4 and bound == history.last("clip")]
+    assert history.last("clients") == len(current) == 4
+
+
+@pytest.mark.parametrize(("builder", "rounds"), [(fedavg, 40), (fedasync, 80)])
+def test_client_that_restarts_without_its_residual_warns(builder, rounds, caplog):
+    model = TorchModel(torch.nn.Linear(1, 4), loss=negated)
+    app = builder.app(model, [DATA] * 2, test=DATA, rounds=rounds, upload="ef(topk(0.2))", devices=[1], seed=1)
+    run_with_outages(app, {"client2": (0.5, 0.1)}, "continue")
+    assert sum("has restarted without its" in text and "residual" in text for text in caplog.messages) == 1

@@ -70,7 +70,7 @@ def warn_of_lost_state(role: rc.Role, has_state: object) -> None:
     node = _get_host(role).node
     if role.id in node.reset_roles and has_state:
         node.reset_roles = tuple(other for other in node.reset_roles if other != role.id)
-        lost = "context.state, personal model or layers, or kept optimizer"
+        lost = "context.state, personal model or layers, kept optimizer, or codec's residual"
         cure = 'With on_failure="rerun", they are restored once a round has saved them'
         role.logger.warning("%s has restarted without its %s. %s.", role.id, lost, cure)
 

@@ -130,8 +130,10 @@ class PrivateTraining(rc.Extension, Learner):
     _calibrated: LocalDP | None = None
 
     @rc.service
-    async def set_noise(self, round: int, multiplier: float) -> None:
-        """Set the calibrated noise of a round. It is ignored if the trainer's own settings have a multiplier."""
+    async def set_noise(self, round: int, multiplier: float, bound: float | None = None) -> None:
+        """Set the noise multiplier of a round, unless the trainer's own settings have one, and its adaptive bound."""
+        if bound is not None:
+            await self.set_clipping_bound(bound)
         self.clipping.round_noise = round, multiplier
 
     @rc.service
@@ -147,11 +149,16 @@ class PrivateTraining(rc.Extension, Learner):
         return find_violation(policy, self, secure, self._calibrated or self.privacy)
 
     def _get_calibrated(self, round: int) -> LocalDP | None:
-        if not isinstance(self.privacy, LocalDP) or self.privacy.noise_multiplier is not None:
+        if not isinstance(privacy := self.privacy, LocalDP):
             return None
-        if (calibrated := self.clipping.round_noise) is None or calibrated[0] != round:
-            raise CallerError(f"{self.id} has not received the noise multiplier of round {round}, and sends no update.")
-        return dataclasses.replace(self.privacy, noise_multiplier=calibrated[1])
+        sent, has_noise = self.clipping.round_noise, privacy.noise_multiplier is not None
+        is_set_directly = sent is None and self.clipping.bound is not None  # by a user's coordinator, without a round
+        if has_noise and (privacy.quantile is None or is_set_directly):
+            return None
+        if sent is None or sent[0] != round:
+            missing = "clipping bound" if has_noise else "noise multiplier"
+            raise CallerError(f"{self.id} has not received the {missing} of round {round}, and sends no update.")
+        return None if has_noise else dataclasses.replace(privacy, noise_multiplier=sent[1])
 
     async def _release(self, result: Sent, params: Tensors, round: int, *, is_masked: bool = False) -> Sent:
         result = await super()._release(result, params, round, is_masked=is_masked)
@@ -359,15 +366,12 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         release = PrivacyRelease(str(self.id), round, "local", clip=bound, clients=names)
         privacy = await self._charge_round(privacy, release)
         self._local_noise = privacy.get_noise()
-
-        def select() -> rc.Group[PrivateTraining]:
-            return self.private_trainers.only(self._drop_departed(chosen)).within(quorum=0, deadline_s=self.deadline_s)
-
-        if is_calibrated:
-            await answered(self, select().call(PrivateTraining.set_noise, round, self._local_noise))
-        if privacy.quantile is not None:
+        if is_adaptive := privacy.quantile is not None:
             self._check_vote_noise(privacy, privacy.split_noise(1)[1] / math.sqrt(max(1, len(chosen))))
-            await answered(self, select().call(PrivateTraining.set_clipping_bound, bound))
+        if is_calibrated or is_adaptive:
+            told = self.private_trainers.only(self._drop_departed(chosen)).within(quorum=0, deadline_s=self.deadline_s)
+            adapted = bound if is_adaptive else None
+            await answered(self, told.call(PrivateTraining.set_noise, round, self._local_noise, adapted))
 
     async def _receive_result(self, who: rc.RoleId, sent: Sent, like: Tensors, round: int) -> Sent:
         await self._check_noise({who: getattr(sent, "noise_multiplier", 0.0)}, round)

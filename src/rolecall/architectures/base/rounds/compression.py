@@ -24,7 +24,7 @@ from rolecall.architectures.base.encoding import (
     encodes_models,
     require_model_codec,
 )
-from rolecall.architectures.base.host import merging, require_callable
+from rolecall.architectures.base.host import merging, require_callable, warn_of_lost_state
 from rolecall.architectures.base.tolerance import Sent, Tolerant, regroup
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.architectures.base.training.trainers import Worker
@@ -98,6 +98,7 @@ class CompressingClient(Worker, ReleasingClient, CodecRole):
             self._decoded_calls -= 1
         state, rng = self.uplink.codec, self.rng("upload", round)
         sent, self.uplink.codec = await merging(self, params, encode_result, self._upload, result, params, state, rng)
+        warn_of_lost_state(self, self.uplink.codec)
         return sent
 
     def _decode_download(self, download: Download) -> Tensors:

@@ -14,7 +14,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.encoding import EXACT, encode_trained, require_model_codec
-from rolecall.architectures.base.host import merging, warn_once
+from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_once
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.links import Push as Push
 from rolecall.architectures.base.tolerance import has_own_hook
@@ -228,6 +228,7 @@ class PushWorker(Worker, LocalTester, ServerLink):
         )
         if state is not None:
             states[to] = state
+            warn_of_lost_state(self, state)
         return structs.replace(push, values=push.values.only(*EXACT), encoded=encoded, is_relative=pulled is not None)
 
     def _batch_size(self, job: Job) -> int:
