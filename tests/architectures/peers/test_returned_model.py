@@ -1,5 +1,7 @@
 """A run without a server reports the mean score of its peers, and returns the model of one of them."""
 
+import threading
+
 import numpy as np
 import pytest
 import torch
@@ -37,10 +39,36 @@ def test_a_returned_model_that_is_much_worse_than_the_mean_is_named(metric, capl
     assert history.final == history.models["node1/worker"]
 
 
-def test_the_peer_is_found_if_another_role_of_its_node_holds_the_model(caplog):
+def test_no_score_is_quoted_for_a_model_that_has_changed_since_its_test(caplog):
+    def stop_between_tests(record):
+        if getattr(record, "role", "") == "node1/worker" and getattr(record, "values", {}).get("step") == 55:
+            stop.set()
+
+    class Counting(gossip.GossipNode):
+        async def one_round(self, params, round):
+            self.log(step=round)
+            return await super().one_round(params, round)
+
     rc.run_sync(build(adpsgd, SLOW_FIRST, topology="complete", main_metric="loss"), engine="sim")
+    stop, app = threading.Event(), build(gossip, SLOW_FIRST, fanout=3, trainer=Counting)
+    history = rc.run_sync(app, engine="sim", observers=[stop_between_tests], stop=stop)
+    assert history.last("round", "node1/worker") == 50 < history.states["node1/worker"].round < 60
+    assert not list_warnings(caplog)
+
+
+def test_peers_that_have_ended_in_other_rounds_are_compared(caplog):
+    app = rc.replace(build(gossip, [1] * 4, fanout=3, main_metric="loss"), "node1/worker", rounds=120)
+    history = rc.run_sync(app, engine="sim")
     (text,) = list_warnings(caplog)
-    assert "model of node1," in text and text.endswith("/aggregator")
+    assert f"the mean of 4 peers is {history.last('loss'):.3g}" in text
+
+
+def test_a_finished_run_warns_again_when_it_is_resumed(caplog, tmp_path):
+    app = build(gossip, SLOW_FIRST, fanout=3)
+    rc.run_sync(app, engine="sim", checkpoints=tmp_path)
+    rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last")
+    first, second = list_warnings(caplog)
+    assert first == second
 
 
 def test_a_good_model_gets_no_warning(caplog):

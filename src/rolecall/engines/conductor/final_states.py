@@ -103,7 +103,7 @@ class FinalStates:
                 return await self.collect(result, with_failed)
             if not with_failed:
                 await self._keep_final(result.final, holder)
-                if gap := self._run.scores.describe_gap(holder):
+                if gap := self._run.scores.describe_gap(holder, {role: each.round for role, each in models.items()}):
                     self._run.warn_once("model", gap)
             result.tied_names = summaries[nodes[holder]][holder].tied_names
             await collect_best(self._run, self._call, holder, is_between_rounds=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from statistics import fmean
 from typing import Final
 
@@ -18,39 +18,39 @@ _TOLERANCE: Final = 0.1
 class PeerScores:
     """Keeps each role's last scores on the test data; those on its own held-out data cannot be compared."""
 
-    def __init__(self, named: MainMetric | None) -> None:
+    def __init__(self, named: MainMetric | None, earlier: Iterable[Metric]) -> None:
         metrics = map(MainMetric.parse, MEASURES) if named is None else [named]
         self._metrics = [metric for metric in metrics if uses_test_data(metric.name)]
         self._last: dict[RoleId, Mapping[str, MetricValue]] = {}
+        for record in earlier:
+            self.observe(record)
 
     def observe(self, record: Record) -> None:
         """Keep a record that has a score."""
         if isinstance(record, Metric) and any(metric.name in record.values for metric in self._metrics):
             self._last[RoleId(record.role)] = record.values
 
-    def describe_gap(self, holder: RoleId) -> str | None:
-        """Return a warning if the peer on the node of the model's `holder` has scored clearly worse than the mean."""
-        beside = (role for role in self._last if role.home == holder.home)
-        tester = holder if holder in self._last else next(beside, None)
-        if tester is None or self._last[tester].get(RUN_MODEL):  # then the run reports that role's own score
+    def describe_gap(self, holder: RoleId, rounds: Mapping[RoleId, int]) -> str | None:
+        """Return a warning if the `holder` of the run's model has scored clearly worse than the mean of its peers.
+
+        `rounds` has the round of each role that is left; a model that has changed since its test is not rated.
+        """
+        peers = {role: values for role, values in self._last.items() if role.name == holder.name and role in rounds}
+        if holder not in peers or peers[holder].get(RUN_MODEL):  # then the run reports the holder's own score
             return None
         for metric in self._metrics:
-            if tester.home not in (scores := self._collect(tester, metric.name)):
+            found = ((role, values.get(metric.name)) for role, values in sorted(peers.items()))
+            scores = {role: value for role, value in found if isinstance(value, int | float) and math.isfinite(value)}
+            current = [role for role in scores if peers[role].get("round") == rounds[role]]
+            if holder not in current:
                 continue
-            own, mean = scores[tester.home], fmean(scores.values())
+            own, mean = scores[holder], fmean(scores.values())
             if metric.score(mean - own) <= _TOLERANCE * abs(mean):
                 return None
-            best = max(sorted(scores), key=lambda node: metric.score(scores[node]))
+            best = max(current, key=lambda role: metric.score(scores[role]))
+            other = f", and {best.home} has {scores[best]:.3g}" if best != holder else ""
             return (
-                f"the run returns the model of {tester.home}, whose last {metric.name} is {own:.3g}, but the mean of "
-                f"{len(scores)} peers is {mean:.3g}, and {best} has {scores[best]:.3g}. Take another model from "
-                f"history.models, or name its role in the application: model: {best}/{holder.name}"
+                f"the run returns the model of {holder.home}, whose last {metric.name} is {own:.3g}, but the mean of "
+                f"{len(scores)} peers is {mean:.3g}{other}. To get another peer's model, see docs/algorithms/peers.md"
             )
         return None
-
-    def _collect(self, tester: RoleId, name: str) -> dict[str, float]:
-        """Return the finite scores of the peers whose last test was in the same round as the tester's, by node."""
-        round = self._last[tester].get("round")
-        peers = {role: values for role, values in self._last.items() if role.name == tester.name}
-        found = {role.home: values.get(name) for role, values in peers.items() if values.get("round") == round}
-        return {node: value for node, value in found.items() if isinstance(value, int | float) and math.isfinite(value)}

@@ -160,7 +160,8 @@ class RunState:
         self.any_returned = anyio.Event()
         self.failure: Exception | None = None
         self._last_failure = ""
-        self.outcome, self.scores = RunOutcome(), PeerScores(read_main_metric(self.app))
+        self.outcome = RunOutcome()
+        self.scores = PeerScores(read_main_metric(self.app), checkpoints.earlier_metrics if checkpoints else ())
         self.routines = 0
         """The number of start calls and main routines that are at work."""
         self.on_routine_ended: Callable[[], None] = lambda: None
