@@ -16,7 +16,7 @@ from torchmetrics.segmentation import DiceScore
 
 import rolecall as rc
 from rolecall import learn
-from rolecall.architectures import ditto, dpsgd, fedavg, fedbuff
+from rolecall.architectures import ditto, dpsgd, fedavg, fedbuff, hermes
 from rolecall.learn import ArrayDataset, TorchModel
 
 PAIRS = ArrayDataset(np.eye(2, dtype=np.float32)[[0, 1] * 5], np.array([0, 1] * 5))
@@ -105,6 +105,18 @@ def test_an_own_loss_that_is_not_a_number_on_labels_is_reported():
     model = TorchModel(make_tagger(), loss=lambda outputs, targets: outputs.sum() * math.nan)
     score = model.evaluate(model.parameters(), make_tagged(6, 0.3, 1))
     assert math.isnan(score.loss) and score.labels is None
+
+
+def test_a_client_that_fails_for_lack_of_labels_is_told_so():
+    data = make_tagged(6, 0, 1)
+    history = run(fedavg.app(make_tagger(), [data, data, make_tagged(0, 0, 2)], test=data, rounds=1))
+    assert "without labels" in history.last("why")
+
+
+def test_hermes_measures_its_losses_on_the_clients_that_have_labels():
+    parts = [make_tagged(6, 0, 1), make_tagged(6, 0, 2), make_tagged(0, 0, 3)]
+    history = run(hermes.app(make_tagger(), parts, test=parts[0], rounds=6, gate=False))
+    assert 0 < history.last("pushed_loss") < math.inf
 
 
 def score_grey_values(metrics):

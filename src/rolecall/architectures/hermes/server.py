@@ -142,6 +142,7 @@ class HermesServer(MergingServer, takes="rounds quorum deadline_s loss_weights a
         scores = [
             await self.compute(self.model.evaluate, params, part, cost=len(part) / 3) for part in self._validation
         ]
+        scores = [score for score in scores if score.labels != 0] or scores
         counts = [score.labels or score.samples for score in scores]
         return sum(score.loss * count for score, count in zip(scores, counts, strict=True)) / sum(counts)
 
