@@ -71,6 +71,16 @@ def test_a_finished_run_warns_again_when_it_is_resumed(caplog, tmp_path):
     assert first == second
 
 
+def test_a_small_gap_between_converged_peers_gets_no_warning(caplog):
+    inputs = np.random.default_rng(0).standard_normal((7, 64, 5)).astype("f")
+    *sites, test = (ArrayDataset(x, x @ np.linspace(1, 3, 5, dtype="f")[:, None]) for x in inputs)
+    torch.manual_seed(1)
+    app = gossip.app(TorchModel(torch.nn.Linear(5, 1), loss="mse"), sites, test=test, rounds=40, lr=0.1, seed=1)
+    history = rc.run_sync(app, engine="sim")
+    assert 1.1 * history.last("loss") < history.last("loss", "node1/worker") < 1e-4
+    assert not list_warnings(caplog)
+
+
 def test_a_good_model_gets_no_warning(caplog):
     rc.run_sync(build(gossip, SLOW_LAST, fanout=3), engine="sim")
     rc.run_sync(structs.replace(build(gossip, SLOW_FIRST, fanout=3), model="node2/worker"), engine="sim")

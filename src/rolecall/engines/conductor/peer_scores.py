@@ -13,22 +13,26 @@ from rolecall.core.scores import MEASURES, RUN_MODEL, MainMetric, uses_test_data
 
 _TOLERANCE: Final = 0.1
 """The fraction of the mean by which the returned model may be worse."""
+_NEGLIGIBLE: Final = 0.01
+"""The fraction of the run's progress below which a gap does not matter, as between losses near zero."""
 
 
 class PeerScores:
-    """Keeps each role's last scores on the test data; those on its own held-out data cannot be compared."""
+    """Keeps each role's first and last scores on the test data; those on its own held-out data cannot be compared."""
 
     def __init__(self, named: MainMetric | None, earlier: Iterable[Metric]) -> None:
         metrics = map(MainMetric.parse, MEASURES) if named is None else [named]
         self._metrics = [metric for metric in metrics if uses_test_data(metric.name)]
         self._last: dict[RoleId, Mapping[str, MetricValue]] = {}
+        self._first: dict[RoleId, Mapping[str, MetricValue]] = {}
         for record in earlier:
             self.observe(record)
 
     def observe(self, record: Record) -> None:
         """Keep a record that has a score."""
         if isinstance(record, Metric) and any(metric.name in record.values for metric in self._metrics):
-            self._last[RoleId(record.role)] = record.values
+            self._last[role := RoleId(record.role)] = record.values
+            self._first.setdefault(role, record.values)
 
     def describe_gap(self, holder: RoleId, rounds: Mapping[RoleId, int]) -> str | None:
         """Return a warning if the `holder` of the run's model has scored clearly worse than the mean of its peers.
@@ -45,7 +49,9 @@ class PeerScores:
             if holder not in current:
                 continue
             own, mean = scores[holder], fmean(scores.values())
-            if metric.score(mean - own) <= _TOLERANCE * abs(mean):
+            first = self._first[holder].get(metric.name)
+            progress = abs(first - mean) if isinstance(first, int | float) and math.isfinite(first) else 0
+            if metric.score(mean - own) <= max(_TOLERANCE * abs(mean), _NEGLIGIBLE * progress):
                 return None
             best = max(current, key=lambda role: metric.score(scores[role]))
             other = f", and {best.home} has {scores[best]:.3g}" if best != holder else ""
