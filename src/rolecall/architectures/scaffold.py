@@ -43,9 +43,11 @@ class Variates(msgspec.Struct):
 
     of: dict[rc.RoleId, Variate] = {}
     failures: dict[rc.RoleId, int] = {}
-    """How often in a row some of them have failed or been away."""
+    """How often in a row some of them have failed."""
     patience: dict[rc.RoleId, int] = {}
     """The failures in a row that cost a client its variate. It doubles each time, or a flaky one would never settle."""
+    missed: dict[rc.RoleId, float] = {}
+    """For each of them that is away, how often it would have been selected meanwhile, on average."""
 
 
 class ControlledTrainer(Trainer):
@@ -89,11 +91,17 @@ class ControlledCoordinator(Coordinator):
         counts, patience = self.variates.failures, self.variates.patience
         for who in good:
             counts.pop(who, None)
-        for who in [who for who in self.variates.of if who in failures or who not in self.trainers]:
+        for who in failures.keys() & self.variates.of.keys():
             counts[who] = counts.get(who, 0) + 1
             if counts[who] == patience.get(who, _MOST_FAILURES):
                 patience[who] = 2 * counts.pop(who)
                 del self.variates.of[who]
+        chance, before = (len(good) + len(failures)) / max(1, len(self.trainers)), self.variates.missed
+        self.variates.missed = {
+            who: before.get(who, 0) + chance for who in self.variates.of if who not in self.trainers
+        }
+        for who in (who for who, turns in self.variates.missed.items() if turns >= _MOST_FAILURES):
+            del self.variates.of[who]
 
     def fault(self, sent: Update, like: Tensors) -> str | None:
         try:

@@ -8,7 +8,7 @@ import torch
 
 import rolecall as rc
 from rolecall.architectures import adpsgd, cosgd, dpsgd, easgd, fedasync, fedavg, prsgd, ps, scaffold, ssp, wagma
-from rolecall.architectures.base import Trainer
+from rolecall.architectures.base import Coordinator, PrivateTraining, Trainer
 from rolecall.learn import ArrayDataset, TorchModel, Transform
 from rolecall.learn.privacy import LocalDP
 
@@ -169,8 +169,8 @@ def test_scaffold_forgets_the_variate_of_a_client_that_is_away_for_long():
 
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("secure", [None, "secagg"])
-@pytest.mark.parametrize("fault", ["pause", "restart"])
-def test_client_without_the_clipping_bound_of_the_round_sends_no_update(fault, secure):
+@pytest.mark.parametrize(("fault", "clients"), [("pause", 5), ("restart", 4)])
+def test_only_updates_with_the_clipping_bound_of_the_round_count(fault, clients, secure):
     class Watching(Trainer):
         async def fitted(self, params, step, seed):
             bounds[self.round, self.id] = self.clipping.get_bound(self.privacy)
@@ -198,7 +198,44 @@ def test_client_without_the_clipping_bound_of_the_round_sends_no_update(fault, s
     bounds.clear()
     history = run(disturb)
     current = [who for (round, who), bound in bounds.items() if round == 4 and bound == history.last("clip")]
-    assert history.last("clients") == len(current) == 4
+    assert history.last("clients") == len(current) == clients
+
+
+def test_own_coordinator_may_send_the_clipping_bound_in_only_some_rounds():
+    class Watching(Trainer):
+        async def fitted(self, params, step, seed):
+            bounds.append(self.clipping.get_bound(self.privacy))
+            return await super().fitted(params, step, seed)
+
+    class Own(Coordinator):
+        private: rc.Group[PrivateTraining] = rc.many("trainers")
+
+        async def round(self, round, params):
+            if round == 3:
+                await self.private.call(PrivateTraining.set_clipping_bound, 2.0)
+            return await super().round(round, params)
+
+    bounds, model = [], TorchModel(torch.nn.Linear(1, 1), loss="mse")
+    app = fedavg.app(model, [DATA], test=DATA, rounds=4, coordinator=Own)
+    privacy = {"privacy": rc.ElementSpec(value=LocalDP(0.2, clip=5, quantile=0.5, noise_seed=1))}
+    app = rc.replace(app, "client*/trainer", rc.RoleSpec(Watching, elements=privacy, extensions=[PrivateTraining]))
+    rc.run_sync(app, engine="sim")
+    assert bounds == [5, 5, 2, 2]
+
+
+def test_scaffold_keeps_the_variate_of_a_client_that_misses_few_of_its_turns():
+    class Watching(scaffold.ControlledCoordinator):
+        async def merged(self, sent, params):
+            seen.append(("client1/trainer" in self.trainers, "client1/trainer" in self.variates.of))
+            return await super().merged(sent, params)
+
+    seen, model = [], TorchModel(torch.nn.Linear(1, 1), loss="mse")
+    app = scaffold.app(model, [DATA] * 5, test=DATA, rounds=50, fraction=0.2, devices=[1], coordinator=Watching, seed=1)
+    ends_s = [each.time_s for each in run_with_outages(app, {}, "continue").metrics if "loss" in each.values]
+    seen.clear()
+    run_with_outages(app, {"client1": (ends_s[30], ends_s[35] - ends_s[30])}, "continue")
+    assert [is_present for is_present, _ in seen].count(False) > 3
+    assert all(has_variate for _, has_variate in seen[30:])
 
 
 @pytest.mark.parametrize(("builder", "rounds"), [(fedavg, 40), (fedasync, 80)])

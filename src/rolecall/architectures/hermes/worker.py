@@ -153,8 +153,8 @@ class HermesWorker(
 
     def _ask_gate(self, loss: float) -> bool:
         if not math.isfinite(loss):
-            text = "the held-out loss is %s, so the gate stays closed. Let evaluate= return a loss, or give gate=False."
-            warn_once(self, None, text, loss)
+            cure = "Give it labelled samples, let evaluate= return a loss, or give gate=False"
+            warn_once(self, None, "the held-out loss is %s, so the gate stays closed. %s.", loss, cure)
         is_open, self.hermes.gate = self.push_gate.decide(self.hermes.gate, loss)
         return is_open
 

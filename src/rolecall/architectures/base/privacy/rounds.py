@@ -15,7 +15,7 @@ import numpy as np
 import rolecall as rc
 from rolecall.architectures.base.building.needs import check_combination, find_needs
 from rolecall.architectures.base.encoding import EncodedResult
-from rolecall.architectures.base.host import merging, record_release, warn_once
+from rolecall.architectures.base.host import is_newcomer, merging, record_release, warn_once
 from rolecall.architectures.base.privacy.secure_sum import SecureReply, SecureSummation, SecureTraining
 from rolecall.architectures.base.privacy.site_rules import find_violation
 from rolecall.architectures.base.privacy.spending import BudgetSpent, PrivacySpender
@@ -152,9 +152,9 @@ class PrivateTraining(rc.Extension, Learner):
         if not isinstance(privacy := self.privacy, LocalDP):
             return None
         sent, has_noise = self.clipping.round_noise, privacy.noise_multiplier is not None
-        is_set_directly = sent is None and self.clipping.bound is not None  # by a user's coordinator, without a round
-        if has_noise and (privacy.quantile is None or is_set_directly):
-            return None
+        has_lost_bound = self.clipping.bound is None and is_newcomer(self)
+        if has_noise and (privacy.quantile is None or (sent is None and not has_lost_bound)):
+            return None  # a user's coordinator may send a bound without a round, or none at all
         if sent is None or sent[0] != round:
             missing = "clipping bound" if has_noise else "noise multiplier"
             raise CallerError(f"{self.id} has not received the {missing} of round {round}, and sends no update.")
@@ -369,7 +369,8 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
         if is_adaptive := privacy.quantile is not None:
             self._check_vote_noise(privacy, privacy.split_noise(1)[1] / math.sqrt(max(1, len(chosen))))
         if is_calibrated or is_adaptive:
-            told = self.private_trainers.only(self._drop_departed(chosen)).within(quorum=0, deadline_s=self.deadline_s)
+            told = self.private_trainers.only(self._drop_departed(chosen))
+            told = told.within(quorum=0, deadline_s=self.deadline_s, late="ignore")  # a late client still needs them
             adapted = bound if is_adaptive else None
             await answered(self, told.call(PrivateTraining.set_noise, round, self._local_noise, adapted))
 
