@@ -17,10 +17,10 @@ OWN_CLASS = [ArrayDataset(POINTS[[label] * 4], np.full(4, label), 4) for label i
 SLOW_FIRST, SLOW_LAST = [0.2, 1, 1, 1], [1, 1, 1, 0.2]
 
 
-def build(builder, devices, **options):
+def build(builder, devices, rounds=60, **options):
     torch.manual_seed(0)
     model = TorchModel(torch.nn.Linear(2, 4), weight_decay=0.1)
-    return builder.app(model, OWN_CLASS, test=TEST, rounds=60, lr=0.5, devices=devices, seed=1, **options)
+    return builder.app(model, OWN_CLASS, test=TEST, rounds=rounds, lr=0.5, devices=devices, seed=1, **options)
 
 
 def list_warnings(caplog):
@@ -78,6 +78,12 @@ def test_a_small_gap_between_converged_peers_gets_no_warning(caplog):
     app = gossip.app(TorchModel(torch.nn.Linear(5, 1), loss="mse"), sites, test=test, rounds=40, lr=0.1, seed=1)
     history = rc.run_sync(app, engine="sim")
     assert 1.1 * history.last("loss") < history.last("loss", "node1/worker") < 1e-4
+    assert not list_warnings(caplog)
+
+
+def test_a_trial_run_gets_no_warning(caplog):
+    history = rc.run_sync(build(gossip, SLOW_FIRST, rounds=9), engine="sim")
+    assert history.last("accuracy", "node1/worker") < 0.9 * history.last("accuracy")
     assert not list_warnings(caplog)
 
 

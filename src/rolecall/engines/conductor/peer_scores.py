@@ -15,6 +15,8 @@ _TOLERANCE: Final = 0.1
 """The fraction of the mean by which the returned model may be worse."""
 _NEGLIGIBLE: Final = 0.01
 """The fraction of the run's progress below which a gap does not matter, as between losses near zero."""
+_FEWEST_ROUNDS: Final = 10
+"""Before that round, the peers have hardly mixed, and their scores differ by chance."""
 
 
 class PeerScores:
@@ -41,6 +43,8 @@ class PeerScores:
         """
         peers = {role: values for role, values in self._last.items() if role.name == holder.name and role in rounds}
         if holder not in peers or peers[holder].get(RUN_MODEL):  # then the run reports the holder's own score
+            return None
+        if rounds[holder] < _FEWEST_ROUNDS:
             return None
         for metric in self._metrics:
             found = ((role, values.get(metric.name)) for role, values in sorted(peers.items()))
