@@ -26,10 +26,12 @@ from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.groups import NO_COMMON_MODEL, NO_RULE
 from rolecall.architectures.base.host import merging
 from rolecall.architectures.base.peers.catching_up import CommonModel
+from rolecall.architectures.base.training.local import list_user_objectives
 from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.architectures.dpsgd import MIXING, DPSGDNode, DPSGDState, assemble_mixing
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
+from rolecall.learn.objectives import overrides
 
 __all__ = ("GlobalAverageSchedule", "PGAWorker", "app")
 
@@ -96,6 +98,8 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
 
     async def _average_and_adapt(self, params: Tensors, round: int) -> Tensors:
         loss = self.unreported[-1].loss
+        if loss is None and any(overrides(each, "penalty") for each in list_user_objectives(self)):
+            loss = math.nan  # the batch had no labels
         if loss is None:
             hint = "Return the loss from the train= function, or remove adaptive"
             raise ConfigError(f"{self.id}: adaptive", "the period follows the loss, which is not measured", hint=hint)

@@ -114,7 +114,7 @@ def train(
     measure: Callable[[], Measurement],
     technique: Technique,
     steering: Steering | None = None,
-) -> tuple[int, int, float, dict[str, float]]:
+) -> tuple[int, int, float | None, dict[str, float]]:
     """Train the module in place on batch after batch; return steps, samples, and loss and metrics of the last epoch.
 
     These are of the outputs that training has computed anyway, while the module changed.
@@ -149,7 +149,12 @@ def train(
                 optimizer.step(None if private is None else adjust_gradients)
             steps += 1
     lent.warn_of_new_parameters(parameters)
-    return steps, samples, mean.value, measurement.values()
+    return steps, samples, _choose_loss(mean.value, mean.count, minimization), measurement.values()
+
+
+def _choose_loss(mean: float, count: float, minimization: Minimization | None) -> float | None:
+    """Return the loss to report. Without labels it is NaN, which servers exclude, unless a penalty could train."""
+    return None if not count and minimization is not None and minimization.penalizing else mean
 
 
 def _hold_generators(module: nn.Module, batches: Iterable[Batch]) -> Generator[Batch]:
@@ -186,15 +191,15 @@ def compute_gradients(
     stream: DrawStream,
     technique: Technique,
     minimization: Minimization | None,
-) -> float:
+) -> float | None:
     """Leave the batch's mean gradient in the module; return its loss."""
     set_training_mode(lent, minimization)
     module, parameters = lent.module, lent.list_parameters()
     reader = BatchReader(data, module, parameters=parameters, for_function=loss.is_function)
-    value, _ = _backward(module, reader, batch, loss, stream, technique, minimization)
+    value, count = _backward(module, reader, batch, loss, stream, technique, minimization)
     _require_gradients(module, parameters)
     lent.warn_of_new_parameters(parameters)
-    return value
+    return _choose_loss(value, count, minimization)
 
 
 def warn_of_lost_writes(
@@ -277,13 +282,21 @@ def _backward(
     parts = technique.parts(batch)
     if len(parts) == 1:
         return _backward_part(module, reader, batch, loss, stream, technique, minimization, measurement)
-    total, weight = 0.0, 0.0  # of all parts: known after the last
+    total, weight, lacks_labels = 0.0, 0.0, False  # of all parts: known after the last
     for part in parts:
-        share = len(part) / len(batch)
-        value, counted = _backward_part(module, reader, part, loss, stream, technique, minimization, measurement, share)
+        share, earlier = len(part) / len(batch), None if part is parts[0] else weight
+        value, counted = _backward_part(
+            module, reader, part, loss, stream, technique, minimization, measurement, share, earlier
+        )
         total, weight = total + (value * counted if counted else 0.0), weight + counted
+        lacks_labels |= not counted
     if loss.is_sum:
         return total, len(batch)
+    if weight and lacks_labels and technique.weighs_parts and minimization is not None and minimization.penalizing:
+        warn_once(
+            "accumulate= weights a step's batches by their labels, so the penalty is lost for those that have none. "
+            "If it should train on them, use a larger batch_size instead of accumulate=."
+        )
     for parameter in module.parameters():
         if parameter.grad is not None:
             parameter.grad /= weight or 1.0
@@ -300,10 +313,12 @@ def _backward_part(
     minimization: Minimization | None,
     measurement: Measurement | None,
     share: float = 1.0,
+    earlier: float | None = None,
 ) -> tuple[float, float]:
     """Add the gradients of a batch, or of a `share` of one times what that counts; return the loss and what it counts.
 
-    The penalty of a step is the mean of those of its parts, also where their losses are summed.
+    The penalty of a step is the mean of those of its parts, also where their losses are summed. `earlier` is what
+    the step's previous parts have counted, if there are any.
     """
     is_part = share < 1
     with stream.drawing():
@@ -319,14 +334,18 @@ def _backward_part(
         loss = loss.for_batch(inputs, targets)
         value = loss(outputs, targets)
         weight = loss.weigh(value, outputs, targets, len(batch)) if is_part and not loss.is_sum else 1
-        total = value
+        total, factor = value, weight
         if minimization is not None:
             with technique.casting(module):
                 given, wanted = technique.repairs.apply(read_unchanged()), reader.narrow(targets)
                 minimization.context._ignored_label = loss.ignored_label  # pyright: ignore[reportPrivateUsage]
                 total = minimization.add_penalties(value, given, outputs, wanted, share if loss.is_sum else 1.0)
+            if minimization.penalizing and is_part and technique.weighs_parts and not earlier:
+                if weight and earlier is not None:
+                    module.zero_grad()  # the step has labels after all, and parts without any do not count
+                factor = weight or share
         if total.requires_grad:
-            (total * weight if weight != 1 and technique.weighs_parts else total).backward()  # type: ignore[no-untyped-call]
+            (total * factor if factor != 1 and technique.weighs_parts else total).backward()  # type: ignore[no-untyped-call]
     if measurement is not None:
         measurement.add(outputs, targets, loss)
     mean = value.item()
