@@ -77,6 +77,7 @@ class Tolerant(rc.Role):
     _first_with: Mapping[str, rc.RoleId] = {}
     """The member whose warning has explained each mistake."""
     _last_called = 0
+    _last_failed: frozenset[rc.RoleId] = frozenset()
     _empty_rounds = 0
     _was_patient = False
 
@@ -237,7 +238,7 @@ class Tolerant(rc.Role):
         """Report the members that failed; raise `QuorumMissed` if too few are left."""
         self.leave_out(failures, round)
         self.log(round=round, failures=len(failures))
-        self._last_called = len(good) + len(failures)
+        self._last_called, self._last_failed = len(good) + len(failures), frozenset(failures)
         needed = max(1, Within(quorum=self.quorum).least(self._last_called))
         if len(good) < needed:
             cause = next(iter(failures.values()), None)

@@ -13,6 +13,7 @@ import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.building import options
+from rolecall.architectures.base.host import warn_once
 from rolecall.architectures.base.tolerance import Tolerant, answered
 from rolecall.architectures.base.training.local import train_locally
 from rolecall.architectures.base.training.testers import DataReport, DataReporter
@@ -24,6 +25,8 @@ from rolecall.core.options import with_default
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, Model, PlanStep, Update, lr_at
 from rolecall.learn.model import resolve_batch_size
+
+_LONG_FIRST_PASS = 10
 
 
 class ClientSelector(rc.Role):
@@ -79,10 +82,10 @@ class CyclicSelector(_ShareSelector):
 class LossSelector(_ShareSelector):
     """Selects the fraction of the clients with the highest latest training loss.
 
-    Clients that have not trained yet come first. This is Power-of-Choice with previously reported losses (Cho et al.
-    2020). The losses come from the topic `trained` of the relationship `trainers`. Selected clients that report no
-    finite loss are tried again about every fourth round, in at most a quarter of the places. A loss counts even if
-    the coordinator rejects the update.
+    Clients that have not trained yet come first, in the order of their list. This is Power-of-Choice with previously
+    reported losses (Cho et al. 2020). The losses come from the topic `trained` of the relationship `trainers`. Selected
+    clients that report no finite loss are tried again about every fourth round, in at most a quarter of the places. A
+    loss counts even if the coordinator rejects the update.
     """
 
     trainers: rc.Group[Worker] = rc.many()
@@ -111,6 +114,9 @@ class LossSelector(_ShareSelector):
                 hint = "Make the trainer report a loss, or use another selector"
                 raise rc.errors.ConfigError(f"{self.id}: LossSelector", f"{source} reports no loss", hint=hint)
             losses[source] = loss
+        if (first_pass := (len(clients) - len(losses)) // max(1, self.count(clients))) > _LONG_FIRST_PASS:
+            text = "for the next %d rounds it takes untrained clients in the order of their list, whatever the losses."
+            warn_once(self, None, f"{text} If that is sorted, shuffle it, or use RandomSelector.", first_pass)
         failed = [who for who in clients if not math.isfinite(losses.get(who, 0))]
         most = min(len(failed), self.count(clients))
         retried = draw_members(self.rng("retry", round), failed, most * round // 4 - most * (round - 1) // 4)

@@ -179,6 +179,7 @@ class ClientTester(PeriodicTests):
             scores, failures = await self._collect_scores(testers, round, params)
         failures += len(unready)
         if scores:
+            self._warn_of_untrained_clients(len(testers))
             counts = {"test_failures": failures, TESTED_SAMPLES: sum(score.samples for score in scores)}
             lost = self._find_lost_metrics(scores, round)
             self.log_means(round, "client", scores, **await self._pool(scores, round), **counts, **lost)
@@ -186,6 +187,13 @@ class ClientTester(PeriodicTests):
             self.log(round=round, test_failures=failures)
         elif testers and not is_masked and not isinstance(self, Tester):  # a secure sum gives its own reason
             warn_once(self, "untested", "round %d is not tested: no client has held-out samples. Give test=.", round)
+
+    def _warn_of_untrained_clients(self, tested: int) -> None:
+        model, rounds = getattr(self, "model", None), getattr(self, "rounds", None) or math.inf
+        is_personal = getattr(model, "has_personal_layers", False) or getattr(self, "_keeps_initial_model", False)
+        if is_personal and 0 < len(self._selected) * rounds < tested / 2:
+            text = "most clients never train in %d rounds, so the mean score is mostly that of initial weights. %s."
+            warn_once(self, None, text, rounds, "Raise fraction or rounds")
 
     def _find_lost_metrics(self, scores: list[Score], round: int) -> dict[str, float]:
         """Return the metrics that no longer have a mean, as after a divergence; the last one would seem current."""
@@ -269,7 +277,9 @@ class OnDemandValidator(ClientValidator):
     _kept_in_snapshots = ("_asks_all",)
 
     async def select_testers(self) -> rc.Group[LocalTester]:
-        await self._ask_who_holds_out((*self.testers.ids[:1], *self._selected))
+        first = () if self._holds_out else self.testers.ids[:1]
+        # One that has just failed might take another deadline.
+        await self._ask_who_holds_out(who for who in (*first, *self._selected) if who not in self._last_failed)
         self._asks_all = self._asks_all or any(self._holds_out.values())
         return await super().select_testers() if self._asks_all else self.testers.only(())
 
