@@ -1,10 +1,11 @@
-"""The call of a transform, a rule, a codec or a server optimizer, for which the global generators are not seeded."""
+"""Warnings for a user's parts, such as transforms and rules, that use global generators or keep hidden state."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from rolecall.core.attributes import find_changed, mark_attributes
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged, watch_imported
 
@@ -25,3 +26,21 @@ def call_part(part: object, cure: str, function: Callable[..., T], *args: Any) -
         problem = f"{name}, or code in another thread, has used the global generator of {used}"
         warn_once(f"{problem}, so the run's seed may not reproduce the results. {cure}.")
     return result
+
+
+def watch_attributes(*parts: object) -> Callable[[], None]:
+    """Return a function that warns if an objective or a transform of the user's has changed an attribute since now.
+
+    A new attribute does not count, since it may be a cache.
+    """
+    marked = [(part, mark_attributes(part)) for part in parts if not is_packaged(type(part))]
+
+    def warn_of_changes() -> None:
+        for part, before in marked:
+            if (name := find_changed(before, mark_attributes(part, before))) is not None:
+                warn_once(
+                    f"{type(part).__name__} changes its attribute {name!r}, which the clients of a process may share, "
+                    "and checkpoints do not hold. If results depend on it, keep it in context.state."
+                )
+
+    return warn_of_changes

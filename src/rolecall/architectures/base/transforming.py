@@ -11,7 +11,7 @@ import numpy as np
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_once
+from rolecall.architectures.base.host import compute_first, merging, warn_of_lost_state, warn_once
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import OptionalState
@@ -19,7 +19,8 @@ from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
 from rolecall.learn.transforms import Stage, Transform, TransformContext
-from rolecall.learn.user_parts import call_part
+from rolecall.learn.user_parts import call_part, watch_attributes
+from rolecall.runtime.hosting.event_loop import is_virtual_time
 
 Sent = TypeVar("Sent", Update, Gradient)
 
@@ -107,7 +108,9 @@ def _call_transform(
     """Return a transform's result with the spec of `change`; `change` itself if it is returned."""
     # A user's code would read raw bits of bfloat16, which numpy lacks, and squares of float16 underflow.
     given = change if is_packaged(type(transform)) else cast_to_float32(change)
+    warn_of_changes = watch_attributes(transform)
     found: object = call_part(transform, "Use context.rng", getattr(transform, stage), given, context)
+    warn_of_changes()
     hint = "Return rc.Tensors of the same names and shapes, as change.like(vector) does."
     if not isinstance(found, Tensors):
         hint += " A transform cannot exclude an update; a rule (rule=) can." if found is None else ""
@@ -165,7 +168,9 @@ async def transform_change(
         after = role._apply_transforms(stage, before, round if step is None else step, is_own, **known)  # pyright: ignore[reportPrivateUsage]
         return values if after is before else whole.replace(after if origin is None else origin + after)
 
-    transformed = await merging(role, values, apply)
+    # A user's code may be slow for any model, and on the event loop it would make all of a process's clients late.
+    may_block = not is_virtual_time() and not all(is_packaged(type(each)) for each in role.update_transforms)
+    transformed = await (compute_first(role, apply) if may_block else merging(role, values, apply))
     if stage != "on_result" or is_own:  # a worker of a group downloads the state of a common result
         warn_of_lost_state(role, keeps_state(role, stage))
     return transformed

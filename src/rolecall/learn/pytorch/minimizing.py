@@ -30,6 +30,7 @@ from rolecall.learn.pytorch.internals import list_hook_tables, name_parameters
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.opacus_noise import follow_frozen_layers
 from rolecall.learn.pytorch.residence import copy_values
+from rolecall.learn.user_parts import watch_attributes
 
 
 class Minimization:
@@ -87,6 +88,7 @@ class Minimization:
             freeze=partial(_freeze, template, net, entries, received, settings.device),
         )
         self._known_keys = set(settings.state)
+        self._warn_of_changed_attributes = watch_attributes(*objectives)
 
     def _select(self, method: str) -> list[Objective]:
         return [each for each in self._objectives if overrides(each, method)]
@@ -132,6 +134,7 @@ class Minimization:
             for key in table.keys() - earlier:
                 del table[key]
         self.context._release_models()  # pyright: ignore[reportPrivateUsage]
+        self._warn_of_changed_attributes()
         for objective in self.penalizing:
             _warn_of_untrained_fields(objective, self._net)
 
