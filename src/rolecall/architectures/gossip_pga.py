@@ -31,7 +31,6 @@ from rolecall.architectures.cosgd import CooperativeWorker
 from rolecall.architectures.dpsgd import MIXING, DPSGDNode, DPSGDState, assemble_mixing
 from rolecall.core.errors import ConfigError
 from rolecall.core.tensors import Tensors
-from rolecall.learn.objectives import overrides
 
 __all__ = ("GlobalAverageSchedule", "PGAWorker", "app")
 
@@ -98,7 +97,7 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
 
     async def _average_and_adapt(self, params: Tensors, round: int) -> Tensors:
         loss = self.unreported[-1].loss
-        if loss is None and any(overrides(each, "penalty") for each in list_user_objectives(self)):
+        if loss is None and not all(each.needs_labels for each in list_user_objectives(self)):
             loss = math.nan  # the batch had no labels
         if loss is None:
             hint = "Return the loss from the train= function, or remove adaptive"

@@ -18,6 +18,8 @@ Marks: TypeAlias = Mapping[str, object]
 _ITEMS: Final = 64
 """Only so many items of a container or an array are compared."""
 _UNKNOWN: Final = object()
+EMPTY: Final[tuple[object, ...]] = (None, (0, []))
+"""The marks of None, and of an empty container or a module without trained parameters."""
 
 
 def mark_attributes(owner: object, names: Iterable[str] | None = None, ignored: Container[int] = ()) -> Marks:

@@ -91,7 +91,8 @@ def update_fault(update: Update | Gradient, like: Tensors) -> str | None:
                 hint = " (it was infinite before, as in an unused observer; leave it out of exchange=)"
             return f"tensor {name!r} holds values that are infinite or not a number{hint}"
     if update.loss is not None and not math.isfinite(update.loss):
-        hint = " (training on batches without labels can cause that)" if math.isnan(update.loss) else ""
+        cause = " (training on batches without labels can cause that; see Objective.needs_labels)"
+        hint = cause if math.isnan(update.loss) else ""
         return f"its loss is {update.loss}{hint}"
     return metrics_fault(update.metrics) if isinstance(update, Update) else None
 

@@ -143,10 +143,12 @@ class Objective(WithFields):
 
     The built-in loop then also passes the parameters that a batch has not used, and a line search includes the term.
     """
+    needs_labels = True
+    """Set it to False if the objective can train a client whose batches have no label, as pseudo-labels do."""
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         annotations = read_annotations(cls)
-        for name in annotations.keys() & {"least_steps", "is_additive"}:
+        for name in annotations.keys() & {"least_steps", "is_additive", "needs_labels"}:
             is_field = "__init__" not in vars(cls) and "ClassVar" not in str(annotations[name])
             if is_field and isinstance(default := getattr(cls, name), int):  # it must not take the first argument
                 setattr(cls, name, dataclasses.field(default=default, kw_only=True))

@@ -47,7 +47,7 @@ class Transform(WithFields):
     """Base class of transforms. Override any of the three methods; annotated attributes become arguments.
 
     Each method gets the change of the model's trained tensors, or their gradient, and returns one with the same names
-    and shapes, in any dtypes; half precision is passed as float32. Several threads may call it. Keep values between
+    and shapes, in any dtypes; half precision is passed as float32. It may run in a worker thread. Keep values between
     calls in `context.state`, not in the object.
     """
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from rolecall.core.attributes import find_changed, mark_attributes
+from rolecall.core.attributes import EMPTY, find_changed, mark_attributes
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged, watch_imported
 
@@ -31,13 +31,15 @@ def call_part(part: object, cure: str, function: Callable[..., T], *args: Any) -
 def watch_attributes(*parts: object) -> Callable[[], None]:
     """Return a function that warns if an objective or a transform of the user's has changed an attribute since now.
 
-    A new attribute does not count, since it may be a cache.
+    Filling a new or empty attribute does not count, since it may be a cache; nor does emptying or freezing one.
     """
     marked = [(part, mark_attributes(part)) for part in parts if not is_packaged(type(part))]
 
     def warn_of_changes() -> None:
         for part, before in marked:
-            if (name := find_changed(before, mark_attributes(part, before))) is not None:
+            after = mark_attributes(part, before)
+            filled = {name: mark for name, mark in after.items() if mark not in EMPTY and before[name] not in EMPTY}
+            if (name := find_changed(before, filled)) is not None:
                 warn_once(
                     f"{type(part).__name__} changes its attribute {name!r}, which the clients of a process may share, "
                     "and checkpoints do not hold. If results depend on it, keep it in context.state."

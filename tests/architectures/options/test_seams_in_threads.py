@@ -2,42 +2,34 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from importlib import import_module
 
 import pytest
+from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import CATALOGUE, fedavg
+from rolecall.architectures import fedavg
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, Objective, Transform
 from tests.architectures.conftest import small_net, small_shards
-from tests.architectures.families import MATRIX
 
 SITES = [ArrayDataset(x, y, 3) for x, y in small_shards()]
-CALLS = []
+PROBE = {}
 
 
-class Counting(Transform):
-    def on_server(self, change, context):
-        count = context.state.get("calls", 0)
-        time.sleep(0.002)  # another thread would read the same count meanwhile
-        context.state["calls"] = count + 1
-        CALLS.append((count, threading.current_thread()))
-        return change
+class Probing(Transform):
+    """Uses shared memory within a call, as one does that loads each change into a module to score it."""
+
+    def on_client(self, change, context):
+        PROBE["norm"] = change.norm()
+        time.sleep(0.02)  # another client's thread would overwrite it meanwhile
+        return change / (1 + PROBE["norm"])
 
 
-@pytest.mark.sample(4)
-@pytest.mark.parametrize("name", ["fedavg", "fedbuff", "fedasync", "ps", "asp", "fedat", "scaffold", "ssp", "fedsgd"])
-async def test_transform_of_a_small_model_runs_in_a_thread_and_loses_no_state(name):
-    CALLS.clear()
-    builder = import_module(f"rolecall.architectures.{CATALOGUE[name].module}")
-    options = MATRIX[name] | {"rounds": 6, "lr": 0.1, "test": SITES[0], "transforms": [Counting()]}
-    await rc.run(builder.app(small_net(), SITES, **options))
-    counts, threads = zip(*CALLS, strict=True)
-    assert threading.current_thread() not in threads
-    assert list(counts) == list(range(len(CALLS)))
+def test_calls_of_a_transform_do_not_overlap_with_a_large_model():
+    net = nn.Sequential(nn.Linear(5, 70_000), nn.Linear(70_000, 3)).double()  # 5 MB
+    app = fedavg.app(net, SITES, rounds=2, lr=1e-4, local_steps=1, test=SITES[0], transforms=[Probing()], seed=1)
+    assert rc.run_sync(app).final == rc.run_sync(app, engine="sim").final
 
 
 class DecayingTransform(Transform):
@@ -57,8 +49,13 @@ class WarmUp(Objective):
 
 
 class Caching(Objective):
+    def __init__(self):
+        self.weights, self.teacher = None, small_net()
+
     def penalty(self, net, inputs, outputs, context):
-        if not hasattr(self, "weights"):
+        self.teacher.requires_grad_(False)
+        self.is_ready = True
+        if self.weights is None:
             self.weights = outputs.new_ones(3)
         return (self.weights * outputs).square().mean()
 

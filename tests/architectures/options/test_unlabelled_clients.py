@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import CATALOGUE, fedavg, fedsgd, gossip_pga
+from rolecall.architectures import CATALOGUE, fedavg, fedsgd, gossip_pga, moon
 from rolecall.core.notices import forget_warnings
 from rolecall.errors import ApplicationFailed
 from rolecall.learn import Objective, TorchModel
@@ -31,11 +31,19 @@ def entropy(outputs):
 
 
 class Entropy(Objective):
+    needs_labels = False
+
     def penalty(self, net, inputs, outputs, context):
         return entropy(outputs)
 
 
+class Undeclared(Entropy):
+    needs_labels = True
+
+
 class NeverConfident(Objective):
+    needs_labels: bool = False
+
     def penalty(self, net, inputs, outputs, context):
         return None
 
@@ -88,9 +96,10 @@ def test_penalty_that_has_nothing_to_add_yet_does_not_end_the_run():
     assert run(fedavg, objective=NeverConfident()).final.isfinite()
 
 
-def test_clients_without_labels_and_without_a_penalty_still_fail():
-    with pytest.raises(ApplicationFailed, match="batches without labels"):
-        run(fedavg, objective=None)
+@pytest.mark.parametrize(("builder", "objective"), [(fedavg, None), (fedavg, Undeclared()), (moon, None)])
+def test_clients_without_labels_fail_unless_an_objective_needs_none(builder, objective):
+    with pytest.raises(ApplicationFailed, match=r"batches without labels.*needs_labels"):
+        run(builder, objective=objective)
 
 
 def test_adaptive_period_follows_the_loss_of_the_labelled_workers():

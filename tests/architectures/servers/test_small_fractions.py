@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 import numpy as np
@@ -10,7 +11,7 @@ import pytest
 import rolecall as rc
 from rolecall.architectures import ditto, fedavg, fedrep, local_only
 from rolecall.architectures.base import CyclicSelector, LossSelector
-from rolecall.learn import ArrayDataset, TorchModel
+from rolecall.learn import ArrayDataset, TorchModel, Transform
 from tests.architectures.conftest import small_net
 
 
@@ -42,6 +43,16 @@ def test_client_that_misses_a_deadline_delays_the_run_once_with_a_data_function(
 def test_held_out_data_of_a_later_client_are_still_found_after_a_failure():
     history = run_with_pause(partial(read, holding=(3,)), "client5")
     assert [round for round, _ in history.curve("client_accuracy")] == [2, 3, 4]
+
+
+def test_client_whose_update_is_invalid_is_still_asked_for_held_out_data():
+    class Spoil(Transform):
+        def on_client(self, change, context):
+            return change * math.nan if context.client == "client1" else change
+
+    options = {"clients": 12, "fraction": 0.25, "selector": CyclicSelector, "rounds": 2, "transforms": [Spoil()]}
+    history = rc.run_sync(fedavg.app(small_net(), partial(read, holding=(0,)), test=read(99), **options), engine="sim")
+    assert [round for round, _ in history.curve("client_accuracy")] == [1, 2]
 
 
 @pytest.mark.parametrize(

@@ -40,11 +40,6 @@ async def merging(role: rc.Role, like: Tensors | Array, function: Callable[[*Ts]
     """Return `function(*args)`, which makes passes over models as large as `like`: in a thread if that is large."""
     if like.nbytes <= SMALL_BYTES:
         return function(*args)
-    return await compute_first(role, function, *args)
-
-
-async def compute_first(role: rc.Role, function: Callable[[*Ts], T], *args: *Ts) -> T:
-    """Return `function(*args)` from a thread, ahead of training."""
     with prioritized(Priority.FIRST):  # the models would wait in memory behind all queued training
         return await role.compute(function, *args, cost=0)
 

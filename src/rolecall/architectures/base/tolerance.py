@@ -77,7 +77,7 @@ class Tolerant(rc.Role):
     _first_with: Mapping[str, rc.RoleId] = {}
     """The member whose warning has explained each mistake."""
     _last_called = 0
-    _last_failed: frozenset[rc.RoleId] = frozenset()
+    _last_late: frozenset[rc.RoleId] = frozenset()
     _empty_rounds = 0
     _was_patient = False
 
@@ -238,7 +238,8 @@ class Tolerant(rc.Role):
         """Report the members that failed; raise `QuorumMissed` if too few are left."""
         self.leave_out(failures, round)
         self.log(round=round, failures=len(failures))
-        self._last_called, self._last_failed = len(good) + len(failures), frozenset(failures)
+        self._last_called = len(good) + len(failures)
+        self._last_late = frozenset(who for who in failures if isinstance(failures[who], rc.errors.DeadlineExceeded))
         needed = max(1, Within(quorum=self.quorum).least(self._last_called))
         if len(good) < needed:
             cause = next(iter(failures.values()), None)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections import Counter
+from contextlib import nullcontext
 from typing import Any, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 import msgspec
 import numpy as np
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.host import compute_first, merging, warn_of_lost_state, warn_once
+from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_once
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import OptionalState
@@ -20,9 +23,10 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
 from rolecall.learn.transforms import Stage, Transform, TransformContext
 from rolecall.learn.user_parts import call_part, watch_attributes
-from rolecall.runtime.hosting.event_loop import is_virtual_time
 
 Sent = TypeVar("Sent", Update, Gradient)
+_TURNS = WeakKeyDictionary[type[Transform], threading.RLock]()
+"""A lock for each class of the user's: large models are transformed in threads, and its calls may share a module."""
 
 
 class TransformState(msgspec.Struct):
@@ -106,11 +110,13 @@ def _call_transform(
     transform: Transform, stage: Stage, change: Tensors, context: TransformContext, where: str
 ) -> Tensors:
     """Return a transform's result with the spec of `change`; `change` itself if it is returned."""
+    is_users = not is_packaged(type(transform))
     # A user's code would read raw bits of bfloat16, which numpy lacks, and squares of float16 underflow.
-    given = change if is_packaged(type(transform)) else cast_to_float32(change)
-    warn_of_changes = watch_attributes(transform)
-    found: object = call_part(transform, "Use context.rng", getattr(transform, stage), given, context)
-    warn_of_changes()
+    given = cast_to_float32(change) if is_users else change
+    with _TURNS.setdefault(type(transform), threading.RLock()) if is_users else nullcontext():
+        warn_of_changes = watch_attributes(transform)
+        found: object = call_part(transform, "Use context.rng", getattr(transform, stage), given, context)
+        warn_of_changes()
     hint = "Return rc.Tensors of the same names and shapes, as change.like(vector) does."
     if not isinstance(found, Tensors):
         hint += " A transform cannot exclude an update; a rule (rule=) can." if found is None else ""
@@ -168,9 +174,7 @@ async def transform_change(
         after = role._apply_transforms(stage, before, round if step is None else step, is_own, **known)  # pyright: ignore[reportPrivateUsage]
         return values if after is before else whole.replace(after if origin is None else origin + after)
 
-    # A user's code may be slow for any model, and on the event loop it would make all of a process's clients late.
-    may_block = not is_virtual_time() and not all(is_packaged(type(each)) for each in role.update_transforms)
-    transformed = await (compute_first(role, apply) if may_block else merging(role, values, apply))
+    transformed = await merging(role, values, apply)
     if stage != "on_result" or is_own:  # a worker of a group downloads the state of a common result
         warn_of_lost_state(role, keeps_state(role, stage))
     return transformed

@@ -66,6 +66,7 @@ class Minimization:
         """The layers that `on_start` has put in evaluation mode."""
         self._drawing = nullcontext if stream is None else stream.drawing
         self.penalizing = self._select("penalty")
+        self.needs_labels = all(each.needs_labels for each in objectives)
         self._adjusting = self._select("adjust_gradients")
         self.changes_gradients = bool(self._adjusting or mu)
         self.is_additive = all(each.is_additive for each in self._adjusting)

@@ -153,8 +153,8 @@ def train(
 
 
 def _choose_loss(mean: float, count: float, minimization: Minimization | None) -> float | None:
-    """Return the loss to report. Without labels it is NaN, which servers exclude, unless a penalty could train."""
-    return None if not count and minimization is not None and minimization.penalizing else mean
+    """Return the loss to report. Without labels it is NaN, which servers exclude, unless an objective needs none."""
+    return None if not count and minimization is not None and not minimization.needs_labels else mean
 
 
 def _hold_generators(module: nn.Module, batches: Iterable[Batch]) -> Generator[Batch]:
@@ -292,10 +292,10 @@ def _backward(
         lacks_labels |= not counted
     if loss.is_sum:
         return total, len(batch)
-    if weight and lacks_labels and technique.weighs_parts and minimization is not None and minimization.penalizing:
+    if weight and lacks_labels and technique.weighs_parts and minimization and not minimization.needs_labels:
         warn_once(
             "accumulate= weights a step's batches by their labels, so the penalty is lost for those that have none. "
-            "If it should train on them, use a larger batch_size instead of accumulate=."
+            "To train on them, use a larger batch_size instead of accumulate=."
         )
     for parameter in module.parameters():
         if parameter.grad is not None:
