@@ -144,7 +144,10 @@ class Objective(WithFields):
     The built-in loop then also passes the parameters that a batch has not used, and a line search includes the term.
     """
     needs_labels = True
-    """Set it to False if the objective can train a client whose batches have no label, as pseudo-labels do."""
+    """Set it to False if the objective can train a client whose batches have no label, as pseudo-labels do.
+
+    It applies to the built-in loop. In your own, return None instead of a NaN loss for such a client.
+    """
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         annotations = read_annotations(cls)
