@@ -331,3 +331,14 @@ def test_an_array_of_any_shape_is_read_as_a_vector():
     assert encoded.array("one", np.float16).shape == (1,)
     with pytest.raises(MalformedUpdate, match=r"is float16 \[3, 2\], expected float16 \[5\]"):
         encoded.array("rows", np.float16, 5)
+
+
+@pytest.mark.parametrize(("name", "entry"), [("qsgd(4)", "qsgd.s"), ("polyline(6)", "polyline.p")])
+def test_a_resolution_is_checked_and_is_the_receivers_in_messages_of_old_checkpoints(name, entry, rng):
+    codec, delta = make_codec(name), update(rng.normal(size=100))
+    sent, _ = codec.encode(delta, None, rng)
+    old = Encoded(sent.arrays, {key: blob for key, blob in sent.blobs.items() if key != entry})
+    assert old.nbytes < sent.nbytes
+    assert decode_update(codec, old, delta) == decode_update(codec, sent, delta)
+    with pytest.raises(MalformedUpdate, match=f"'{entry}' is 16777215"):
+        decode_update(codec, old | Encoded(blobs={entry: b"\xff" * 3}), delta)

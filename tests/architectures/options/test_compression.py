@@ -12,7 +12,7 @@ from rolecall.architectures import etree, fedavg, fednova, fedprox, fedsgd, hfl,
 from rolecall.architectures.base import Coordinator, Learner
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import MLP, ArrayDataset, Median, TorchModel
-from rolecall.learn.codecs import STC, Encoded, ErrorFeedback, Sparsify, Uncompressed
+from rolecall.learn.codecs import STC, Encoded, ErrorFeedback, Sparsify, Uncompressed, make_codec
 from tests.architectures.references import serial_federated as serial
 from tests.architectures.servers.test_drift import data
 from tests.architectures.small import shares
@@ -151,3 +151,21 @@ def test_codecs_that_would_have_no_effect_are_refused():
         etree.app(MLP, "digits", upload="half", relocate=True, organize_every=1)
     with pytest.raises(ConfigError, match="topk"):
         fedavg.app(MLP, "digits", upload="topj(0.1)")
+
+
+@pytest.mark.parametrize(
+    ("of_server", "of_clients"),
+    [
+        ("qsgd(16)", "qsgd(4)"),
+        ("ef(topk(0.5, qsgd(4)))", "ef(topk(0.5, qsgd(16)))"),
+        ("polyline(4)", "polyline(6)"),
+        ("polyline(5)", "polyline(3)"),
+        ("randomk(0.1, unbiased=True)", "randomk(0.5, unbiased=True)"),
+    ],
+)
+def test_an_update_is_decoded_with_the_resolution_of_its_sender(of_server, of_clients):
+    def app(upload):
+        return fedavg.app(TorchModel(normed()), shares(2), test=shares(1)[0], upload=upload, rounds=2, seed=1)
+
+    mixed = rc.replace(app(of_server), "client*/trainer", upload_codec=make_codec(of_clients))
+    assert rc.run_sync(mixed, engine="sim").final == rc.run_sync(app(of_clients), engine="sim").final

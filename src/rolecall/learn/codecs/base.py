@@ -177,6 +177,19 @@ def require_message(encoded: object) -> None:
         raise MalformedUpdate(f"it is of type {type(encoded).__name__}, expected Encoded with two dicts")
 
 
+def pack_setting(name: str, value: int) -> Encoded:
+    """Return a setting on which the scale of a message depends, since each sender may choose its own."""
+    return Encoded(blobs={name: value.to_bytes(3, "little")})
+
+
+def unpack_setting(encoded: Encoded, name: str, own: int, minimum: int, maximum: int) -> int:
+    """Return the sender's setting, or the receiver's `own` if the message has none, as those in old checkpoints."""
+    value = int.from_bytes(encoded.blob(name, 3), "little") if name in encoded.blobs else own
+    if not minimum <= value <= maximum:
+        raise MalformedUpdate(f"{name!r} is {value}, expected {minimum} to {maximum}")
+    return value
+
+
 def pack_exactly(name: str, tensors: Tensors) -> Encoded:
     """Return the bytes of tensors as one entry, without their names and shapes, which the receiver knows."""
     if not tensors.size:

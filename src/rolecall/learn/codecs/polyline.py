@@ -9,11 +9,12 @@ import numpy as np
 from rolecall.core.errors import CallerError
 from rolecall.core.options import check_integer
 from rolecall.core.tensor_buffers import Array
-from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec
+from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec, pack_setting, unpack_setting
 
 _BITS: Final = 5
 _MORE: Final = 1 << _BITS  # set in every character of a number but its last
 _OFFSET: Final = 63
+_PRECISIONS: Final = 0, 12
 _LARGEST: Final = 2**52
 _LONGEST: Final = 11  # characters for the difference of two numbers below `_LARGEST`, with its sign
 
@@ -28,7 +29,7 @@ class Polyline(VectorCodec):
     encodes_models = True
 
     def __init__(self, precision: int = 4) -> None:
-        self.precision = check_integer(self, "precision", precision, 0, 12)
+        self.precision = check_integer(self, "precision", precision, *_PRECISIONS)
 
     def pack(self, vector: Array, rng: np.random.Generator) -> Encoded:
         scaled = np.rint(vector.astype(np.float64) * 10**self.precision)
@@ -45,7 +46,8 @@ class Polyline(VectorCodec):
             text[places] = (rest & (_MORE - 1)) + has_more * _MORE + _OFFSET
             rest = rest[has_more] >> _BITS
             places = places[has_more] + 1
-        return Encoded({"polyline": text})
+        encoded = Encoded({"polyline": text})  # FedAT's default keeps its size, on which simulated times depend
+        return encoded if self.precision == 4 else encoded | pack_setting("polyline.p", self.precision)
 
     def unpack(self, encoded: Encoded, size: int, dtype: np.dtype[Any]) -> Array:
         codes = encoded.array("polyline", np.uint8) - np.uint8(_OFFSET)  # smaller characters wrap around
@@ -60,5 +62,6 @@ class Polyline(VectorCodec):
             longer = np.flatnonzero(lengths > place)
             bits = codes[ends[longer] - lengths[longer] + place] & (_MORE - 1)
             numbers[longer] |= bits.astype(np.int64) << (_BITS * place)
-        values: Array = np.cumsum((numbers >> 1) ^ -(numbers & 1)) / 10**self.precision
+        precision = unpack_setting(encoded, "polyline.p", self.precision, *_PRECISIONS)
+        values: Array = np.cumsum((numbers >> 1) ^ -(numbers & 1)) / 10**precision
         return values.astype(dtype)

@@ -8,8 +8,10 @@ import numpy as np
 
 from rolecall.core.options import check_flag, check_integer
 from rolecall.core.tensor_buffers import Array
-from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec
+from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec, pack_setting, unpack_setting
 from rolecall.learn.codecs.elias import decode_gamma, decode_indices, encode_gamma, encode_indices
+
+_QSGD_LEVELS = 1, 2**16
 
 
 class Quantize(VectorCodec):
@@ -63,7 +65,7 @@ class QSGD(VectorCodec):
     encodes_models = False
 
     def __init__(self, levels: int = 16, *, bucket: int | None = 512) -> None:
-        self.levels = check_integer(self, "levels", levels, 1, 2**16)
+        self.levels = check_integer(self, "levels", levels, *_QSGD_LEVELS)
         self.bucket = None if bucket is None else check_integer(self, "bucket", bucket, 1)
 
     def pack(self, vector: Array, rng: np.random.Generator) -> Encoded:
@@ -72,15 +74,18 @@ class QSGD(VectorCodec):
         levels = _round_at_random(np.minimum(_divide(np.abs(vector), scales, self.bucket), 1) * self.levels, rng)
         kept = np.flatnonzero(levels)
         blobs = {"nonzero": encode_indices(kept), "levels": encode_gamma(levels[kept])}
-        return Encoded({"scales": scales, "signs": np.packbits(vector[kept] < 0)}, blobs)
+        return Encoded({"scales": scales, "signs": np.packbits(vector[kept] < 0)}, blobs) | pack_setting(
+            "qsgd.s", self.levels
+        )
 
     def unpack(self, encoded: Encoded, size: int, dtype: np.dtype[Any]) -> Array:
         kept = decode_indices(encoded.blob("nonzero"), size)
         levels = decode_gamma(encoded.blob("levels"), kept.size)
-        if levels.size != kept.size or levels.max(initial=0) > self.levels:
-            raise MalformedUpdate(f"expected {kept.size:,} levels of at most {self.levels}")
+        highest = unpack_setting(encoded, "qsgd.s", self.levels, *_QSGD_LEVELS)
+        if levels.size != kept.size or levels.max(initial=0) > highest:
+            raise MalformedUpdate(f"expected {kept.size:,} levels of at most {highest}")
         vector = np.zeros(size, dtype)
-        vector[kept] = levels / self.levels * _read_signs(encoded, kept.size, dtype)
+        vector[kept] = levels / highest * _read_signs(encoded, kept.size, dtype)
         vector *= _read_scales(encoded, size, dtype, self.bucket)
         return vector
 

@@ -71,10 +71,11 @@ class Subsample(VectorCodec):
         return Encoded(blobs={"subset": subset}) | self.values.pack(vector[expand_subset(subset, vector.size)], rng)
 
     def unpack(self, encoded: Encoded, size: int, dtype: np.dtype[Any]) -> Array:
-        indices = expand_subset(encoded.blob("subset"), size)
+        indices = expand_subset(subset := encoded.blob("subset"), size)
+        _, fraction = _SUBSET.unpack(subset)  # the sender's
         values = unpack_values(self.values, encoded, indices.size, dtype)
         vector = np.zeros(size, dtype)
-        vector[indices] = values / self.fraction if self.unbiased else values
+        vector[indices] = values / fraction if self.unbiased else values
         return vector
 
 
