@@ -213,6 +213,8 @@ class _Expansion:
         """In a large application, the roles of the first node that some keys of `roles` match."""
         self._savers: dict[str, tuple[str | None, KeyPath]] = {}
         """For each file, the first node that saves to it, and the element there."""
+        self._counted: dict[str, tuple[str, RoleSpec]] = {}
+        """For each name of a role, the first key whose nodes `$ordinal` counts, and the role as it is written."""
 
     def app(self) -> App:
         """Return the expanded application, its source map pointing to where things were written."""
@@ -367,11 +369,22 @@ class _Expansion:
             scope = ValueScope(ordinals[node], len(ordinals), node, f"{node}/{name}", self.seed)
             found[name] = self.role(written, scope, path)
             self.origins["roles", node, name] = path
+            if not ordinals[node]:
+                self.warn_of_repeated_parts(name, counted, written, path)
             if len(keys) > LARGE and _Stencil.fits(written):
                 stencils[name] = _Stencil(written, found[name], path, ordinals, self.source)
         if len(stencils) == len(found):
             self.stencils[keys[node]] = stencils
         return found
+
+    def warn_of_repeated_parts(self, name: str, key: str, spec: RoleSpec, path: KeyPath) -> None:
+        """Warn if two keys make a role's data in the same way from `$ordinal`, which each counts by itself."""
+        other, first = self._counted.setdefault(name, (key, spec))
+        own, theirs = spec.elements.get("data"), first.elements.get("data")
+        if other != key and own and "$ordinal" in repr(own.options) and repr(own) == repr(theirs):
+            problem = f"{other} and {key} each count $ordinal from 0, so their nodes get the same data"
+            cure = "Write one key for all, and vary options with $cycle"
+            warn_once(f"{self.source.where((*path, 'elements', 'data'))}: {problem}. {cure}.")
 
     def matched(self, key: str, nodes: dict[str, NodeSpec]) -> list[str]:
         """Return the nodes that a key of `roles` stands for, in order; a range or list must have all of its nodes."""

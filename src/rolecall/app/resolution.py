@@ -6,7 +6,7 @@ import inspect
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -18,10 +18,11 @@ from rolecall.app.portable import imported
 from rolecall.app.spec import App, ElementSpec, KeyPath, NodeSpec, RoleSpec, SourceMap, with_source
 from rolecall.app.structure import Relationships, few
 from rolecall.core.annotations import parameter_hints, signature_of, type_name
-from rolecall.core.declarations import Declarations, combined, declarations
+from rolecall.core.declarations import Declarations, combined, declarations, is_packaged_class
 from rolecall.core.elements import ElementDeclaration
 from rolecall.core.errors import CallerError, ConfigError, nearest
 from rolecall.core.ids import RoleId
+from rolecall.core.randomness import is_packaged
 from rolecall.core.role import Role
 from rolecall.core.signatures import accepted_classes
 from rolecall.core.user_classes import warn_of_misspelled_hooks
@@ -370,6 +371,7 @@ class _Signature(msgspec.Struct, frozen=True):
     parameters: dict[str, inspect.Parameter]
     takes_any: bool
     hints: dict[str, Any]
+    is_packaged: bool
 
     @classmethod
     def of(cls, function: Callable[..., Any]) -> _Signature | None:
@@ -381,17 +383,25 @@ class _Signature(msgspec.Struct, frozen=True):
         name = type_name(function) if isinstance(function, type) else getattr(function, "__qualname__", repr(function))
         named = {key: p for key, p in parameters.items() if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)}
         takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
-        return cls(name, named, takes_any, parameter_hints(function))
+        is_role = isinstance(function, type) and issubclass(function, Role)
+        is_own = is_packaged_class(cast(type[Role], function)) if is_role else is_packaged(function)
+        return cls(name, named, takes_any, parameter_hints(function), is_own)
 
     def misfit(self, option: str, value: Any) -> str:
         """Return what is wrong with the type of an option, or an empty text."""
-        if option not in self.hints or _fits(value, self.hints[option]):
+        if option not in self.hints:
+            return ""
+        # A user's class may handle a schedule that its annotation omits.
+        if self.is_packaged and callable(value) and _NUMBERS.issuperset(accepted_classes(self.hints[option])):
+            return f"found a function, but {self.name} takes {option}: {type_name(self.hints[option])}"
+        if _fits(value, self.hints[option]):
             return ""
         if value is None and self.parameters[option].default is None:
             return ""
         return f"found {shown(value)}, but {self.name} takes {option}: {type_name(self.hints[option])}"
 
 
+_NUMBERS = frozenset((type(None), bool, int, float))
 _DATA = (type(None), bool, int, float, str, list, dict)
 """Types that a file can hold; values of other types are not checked."""
 _DECISIVE = frozenset((*_DATA, tuple, Sequence, Mapping, Callable))

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from rolecall.app.conversion import is_packed
 from rolecall.app.expansion import expand
 from rolecall.app.node_role import NodeRole
 from rolecall.app.population import RolesByName, groups_of, sample_roles
@@ -16,6 +17,7 @@ from rolecall.app.spec import Alias, App, Later, Members, Topology
 from rolecall.app.structure import Relationships, calls, few, patterns_of
 from rolecall.app.topologies import parse_changing
 from rolecall.core.annotations import type_name
+from rolecall.core.caching import cache_in_class
 from rolecall.core.declarations import Declarations, declarations
 from rolecall.core.errors import CallerError, nearest
 from rolecall.core.ids import select
@@ -42,6 +44,34 @@ def validate(app: App) -> None:
     if len(checks.classes) == sum(map(len, samples.values())):
         problems += _Relations(expanded, checks.classes).problems()
     report(expanded, problems)
+    _warn_of_unequal_options(expanded, checks.classes)
+
+
+def _warn_of_unequal_options(app: App, classes: dict[str, Declarations]) -> None:
+    """Warn if roles of one name, in lockstep, differ in an option that they must agree on.
+
+    A class adds such options to those of its bases in `_common_options`; `SLOT.NAME` is an option of an element.
+    """
+    first: dict[tuple[str, str], tuple[str, Any]] = {}
+    unequal: dict[str, str] = {}
+    for role, declared in classes.items():
+        class_, (node, name) = declared.role_class, role.split("/")
+        for path in _list_common_options(class_) if class_.lockstep else ():
+            slot, _, option = path.rpartition(".")
+            spec = app.roles[node][name].elements.get(slot) if slot else app.roles[node][name]
+            if spec is None or option not in spec.options:
+                continue
+            other, theirs = first.setdefault((name, path), (role, own := spec.options[option]))
+            if own != theirs and not (is_packed(own) and is_packed(theirs)):  # these cannot be compared
+                own, theirs = (getattr(each, "__name__", each) for each in (own, theirs))
+                unequal.setdefault(path, f"{role} has {option}={own}, but {other} has {theirs}")
+    for problem in unequal.values():
+        warn_once(f"{app.name}: {problem}. Give all the same value, or the run may hang or end with a wrong model.")
+
+
+@cache_in_class
+def _list_common_options(class_: type[Role]) -> list[str]:
+    return [name for base in class_.__mro__ for name in vars(base).get("_common_options", ())]
 
 
 class _Members(msgspec.Struct, frozen=True):

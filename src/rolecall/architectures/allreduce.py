@@ -166,6 +166,7 @@ class AllReduceWorker(RejoiningReplica):
     on_failure = "fail"
     shares_optimizer = True
     _mirrored_options = ("rounds",)
+    _common_options = ("lr",)
     transform_stages: ClassVar = ("on_client", "on_result")
     aggregator: AllReduceAggregator = rc.one()
     _formation = 0

@@ -70,6 +70,8 @@ class CooperativeWorker(Peer):
 class MixingWorker(CooperativeWorker, AdaptThenCombine):
     """Mixes with its neighbours. The weight of a neighbour that is lost or late stays with the worker's own model."""
 
+    _common_options = ("tau",)
+
     tau: int = rc.option(4, "the number of rounds between two mixing steps", minimum=1)
     weights: Mapping[str, float] | float | None = rc.option(
         None, "the weight of each neighbour by its role, or one for all; None for Metropolis-Hastings weights"

@@ -83,6 +83,7 @@ class ConfirmingClient(rc.Extension, Trainer):
     """Extends a trainer, whose sum then includes only the changes that the server has merged."""
 
     own_sum = rc.State(Changes)
+    _common_options = ("algorithm_objective.alpha",)
     _has_trained = False
 
     @contextmanager

@@ -58,6 +58,7 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
     # In a global average, no node receives single models.
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client",)
     _has_other_averages = True
+    _common_options = ("period", "adaptive", "warmup")
 
     period: int = rc.option(6, "H, the rounds between two global averages; with `adaptive`, its first value", minimum=1)
     adaptive: bool = rc.option(False, "let the period grow as the training loss falls")

@@ -44,6 +44,7 @@ class MoshpitWorker(CatchUpPeer):
     grid_peers: rc.Group[MoshpitWorker] = rc.many("members")
     planned_peers: list[rc.RoleId] | None = rc.element(optional=True)
     """All peers of the application, including those absent at the start, so that every peer builds the same grid."""
+    _common_options = ("group_size", "averages")
     _is_downloading = False
 
     deadline_s: float | None = 30.0

@@ -75,6 +75,7 @@ class GroupAggregator(Tolerant):
     deadline_s: float | None = options.DEADLINE_S
     _formed: list[rc.RoleId] | None = None  # the ids of `all`
     _kept_in_moves = ("_formed",)
+    _common_options = ("size",)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -159,6 +160,7 @@ class WAGMAWorker(Matchmaker, Peer, takes="rounds local_steps batch_size lr test
     members: rc.Group[Matchmaker] = rc.many("peer_replicas", optional=True)
     group: GroupAggregator = rc.one()
     aggregator: AllReduceAggregator = rc.one()
+    _common_options = ("tau",)
 
     tau: int = rc.option(10, "the number of rounds between two global averages", minimum=1)
 

@@ -31,7 +31,7 @@ from rolecall.core.groups import Late, Within
 from rolecall.core.randomness import is_packaged
 from rolecall.core.running_mean import RunningMean
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Gradient, Rule, Update, WeightedMean
+from rolecall.learn import Gradient, PlanStep, Rule, Update, WeightedMean
 from rolecall.learn.merging import (
     InvalidUpdate,
     adapt_rule,
@@ -102,7 +102,7 @@ class Tolerant(rc.Role):
         channel: Unbound[Any, ..., Sent],
         params: Tensors,
         round: int,
-        extra: Mapping[rc.RoleId, Tensors] | None = None,
+        extra: Mapping[rc.RoleId, Tensors | PlanStep] | None = None,
     ) -> GroupCall[Sent]:
         """Call `channel(params, round)` of the members, with the quorum, the deadline and the codecs of a round.
 

@@ -44,6 +44,7 @@ class SharedStepPeer(CatchUpPeer):
 
     state = rc.State(SharedStepState)
     shares_optimizer = True
+    _common_options = ("lr",)
     _needs_common_model = True
     transform_stages: ClassVar[tuple[str, ...]] = ("on_client", "on_result")
 

@@ -31,6 +31,7 @@ class Peer(RejoiningReplica, RoundExchange):
 
     skips_rounds: ClassVar[bool] = True
     """Lets a checkpoint hold the role at an earlier round than its peers, since it catches up after a resume."""
+    _common_options: ClassVar[tuple[str, ...]] = ("rounds",)
 
     async def main(self) -> None:
         while self.state.round < self.rounds:

@@ -34,7 +34,7 @@ from rolecall.core.errors import ConfigError
 from rolecall.core.options import Configurable
 from rolecall.core.role import OptionalState
 from rolecall.core.tensors import Tensors
-from rolecall.learn import Gradient, Update
+from rolecall.learn import Gradient, PlanStep, Update
 from rolecall.learn.codecs import Codec, Encoded, MalformedUpdate, decode_update, make_codec
 from rolecall.learn.model import NO_TENSORS
 
@@ -82,7 +82,9 @@ class CompressingClient(Worker, ReleasingClient, CodecRole):
     _decoded_calls = 0
 
     @rc.task
-    async def work_compressed(self, work: str, download: Download, round: int, extra: list[Tensors]) -> EncodedResult:
+    async def work_compressed(
+        self, work: str, download: Download, round: int, extra: list[Tensors], step: PlanStep | None = None
+    ) -> EncodedResult:
         """Run the channel `work` on the decoded model, and return its result encoded."""
         require_callable(self, work)
         params = await self.compute(self._decode_download, download, cost=0)
@@ -90,7 +92,7 @@ class CompressingClient(Worker, ReleasingClient, CodecRole):
             self.uplink.copy, self.uplink.version = params, download.version
         self._decoded_calls += 1
         try:
-            result: Any = await getattr(self, work)(params, round, *extra)
+            result: Any = await getattr(self, work)(params, round, *([step] if step else extra))
             if not isinstance(result, Update | Gradient):
                 raise rc.Refused(f"{self.id}: with codecs, {work!r} must return an Update or a Gradient.")
             result = await self._release(cast(Any, result), params, round)
@@ -173,7 +175,7 @@ class CompressingServer(Tolerant, CodecRole):
         channel: Unbound[Any, ..., Sent],
         params: Tensors,
         round: int,
-        extra: Mapping[rc.RoleId, Tensors] | None = None,
+        extra: Mapping[rc.RoleId, Tensors | PlanStep] | None = None,
     ) -> GroupCall[Sent]:
         if not self._is_compressing():
             return super().call_round(members, channel, params, round, extra)
@@ -188,7 +190,10 @@ class CompressingServer(Tolerant, CodecRole):
 
         def bind(who: rc.RoleId) -> Any:
             download = self._plan_download(who, params, buffers)
-            return CompressingClient.work_compressed.bind(work, download, round, [] if extra is None else [extra[who]])
+            own = None if extra is None else extra[who]
+            if isinstance(own, PlanStep):  # a message cannot hold a union of it and tensors
+                return CompressingClient.work_compressed.bind(work, download, round, [], own)
+            return CompressingClient.work_compressed.bind(work, download, round, [] if own is None else [own])
 
         async def decode(who: rc.RoleId, sent: EncodedResult) -> Sent:
             if self.downlink.published is not None:

@@ -22,6 +22,7 @@ from rolecall.core.channels import Channel
 from rolecall.core.errors import ConfigError
 from rolecall.core.groups import count_share
 from rolecall.core.options import with_default
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, LearningRate, Model, PlanStep, Update, lr_at
 from rolecall.learn.model import resolve_batch_size
@@ -261,9 +262,21 @@ class PerClientSettings(Tolerant):
 
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Update]:
         """Fetch the settings of the round, and call each client with its own."""
+        self._report_replaced_ask()
         steps = await self.configurator.configure(round, chosen)
-        there = self.patient(self.configured.only(who for who in chosen if who in self.configured))
-        return await there.call_each(lambda who: Trainer.train_as.bind(params, round, steps[who]))
+        there = self.configured.only(who for who in chosen if who in self.configured)
+        return await self.call_round(there, Trainer._train_configured, params, round, steps)  # pyright: ignore[reportPrivateUsage]
+
+    def _report_replaced_ask(self) -> None:
+        bases = type(self).__mro__
+        owner = next((base for base in bases[bases.index(PerClientSettings) + 1 :] if "ask" in vars(base)), None)
+        if owner is None or "_hook_needs" in vars(owner):  # `Coordinator` itself
+            return
+        problem = f"it replaces `ask` of {owner.__name__}"
+        if is_packaged(owner):
+            hint = 'Give fixed settings instead, such as epochs={"$cycle": [1, 2]}'
+            raise ConfigError("PerClientSettings", f"{problem}, which the algorithm needs", hint=hint)
+        warn_once(self, None, "PerClientSettings: %s, which therefore has no effect.", problem)
 
 
 # ---------------------------------------------------------------------------------------------------------- organizing

@@ -15,11 +15,12 @@ import rolecall as rc
 from rolecall import learn
 from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
-from rolecall.architectures.base.host import merging, warn_of_lost_state
+from rolecall.architectures.base.host import merging, require_callable, warn_of_lost_state
 from rolecall.architectures.base.training.local import compute_gradient, count_samples, may_keep_memory, train_locally
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed, list_training_needs
 from rolecall.architectures.base.training.releasing import ReleasingClient
 from rolecall.core.caching import cache_in_class
+from rolecall.core.notices import warn_once
 from rolecall.core.options import added_later, constructor_options, declared_options
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensors import Tensors
@@ -230,6 +231,18 @@ class Trainer(Learner, LocalTester):
         samples = samples if self._samples_read is None else self._samples_read  # type: ignore[redundant-expr]
         await self.report(round, samples + self._extra_samples, update.loss, began_s, update.metrics)
         return update
+
+    @rc.task
+    async def _train_configured(self, params: Tensors, round: int, step: learn.PlanStep) -> learn.Update:
+        """Train with the step of a configurator, and warn of what that replaces."""
+        require_callable(self, "train_as")
+        if (owner := next(base for base in type(self).__mro__ if "train" in vars(base))) is not Trainer:
+            warn_once(f"PerClientSettings calls `train_as`, so `train` of {owner.__name__} has no effect.")
+        for name, own in ("batch_size", self.batch_size), ("lr", learn.lr_at(self.lr, round)):
+            if name not in step.inherits and own != getattr(step, name) == getattr(learn.PlanStep(), name):
+                problem = f"The configurator's {name}={getattr(step, name)}, PlanStep's default, replaces the trainer's"
+                warn_once(f"{problem}. To keep that, give the step inherits=({name!r},).")
+        return await self.train_as(params, round, step)
 
     def _require_own_local_steps(self) -> None:
         if constructor_options(type(self)).get("local_steps") == constructor_options(Trainer)["local_steps"]:
