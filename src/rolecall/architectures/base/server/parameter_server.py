@@ -76,10 +76,11 @@ class ParameterServer(RoundCoordinator, ServerLink):
     server migrates, start again from the current model.
 
     A worker that is lost, raises an error, misses the deadline or pushes values that are not finite is excluded: it
-    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds.
+    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds; a restart
+    while it is idle does not lengthen that pause.
 
-    A fractional `quorum` counts all workers seen so far. With 0, a round ends when no worker is left, and all are tried
-    again in the next.
+    A fractional `quorum` counts all workers seen so far; those that have returned count as present. With 0, a round
+    ends when no worker is left, and all are tried again in the next.
 
     Attributes:
         clocks: the clocks of the active workers, and which of them are busy.
@@ -226,7 +227,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         if has_own_hook(type(self), "finish_round"):
             await self._collect_model()
         await self.finish_round()
-        if not self._measured and not self.quorum:
+        if not self._measured and (is_deserted or not self.quorum):
             self._report_empty_round(round, "every job has failed")
         elif self._has_skipped_step and self.version == version:
             self._report_empty_round(round, "too few updates have arrived for the rule")
@@ -394,12 +395,15 @@ class ParameterServer(RoundCoordinator, ServerLink):
         if members.ids is not self._members:
             self._members = members.ids
             for worker in [worker for worker in self.clocks.idle if worker not in members]:
-                self._exclude(worker, _departure_of(worker))
+                self._exclude(worker, _departure_of(worker), has_worked=False)
 
-    def _exclude(self, worker: rc.RoleId, error: Exception) -> None:
+    def _exclude(self, worker: rc.RoleId, error: Exception, *, has_worked: bool = True) -> None:
         round, before = self.state.round + 1, self.progress.excluded.get(worker)
         failures = 1 if before is None else before.failures + 1
-        self.progress.excluded[worker] = Exclusion(summarize_for_others(error), failures, round + 2 ** (failures - 1))
+        if isinstance(error, RoleLost) and (before is None or not has_worked):
+            failures = 0  # only repeated losses during jobs suggest that the jobs are the cause
+        until = round + 2 ** max(0, failures - 1)
+        self.progress.excluded[worker] = Exclusion(summarize_for_others(error), failures, until)
         self.clocks.remove(worker)
         self._failures += 1
         self.leave_out({worker: error}, round)
@@ -410,7 +414,11 @@ class ParameterServer(RoundCoordinator, ServerLink):
         return max(1, Within(quorum=self.quorum).least(len(self.progress.clocks))) if self.quorum else 0
 
     def _require_quorum(self, latest: dict[rc.RoleId, Exception] | None = None) -> None:
-        if len(self.clocks) >= (needed := self._count_needed()):
+        if (missing := (needed := self._count_needed()) - len(self.clocks)) <= 0:
+            return
+        members, absent = self.trainers, self.progress.excluded.keys() - (latest or ())
+        lost = (who for who in absent if not self.progress.excluded[who].failures and who not in self.clocks)
+        if sum(who in members for who in lost) >= missing:  # they have returned, and work from the next round on
             return
         earlier = {who: RolecallError(one.why) for who, one in self.progress.excluded.items() if who not in self.clocks}
         where = f"{self.id}: round {self.state.round + 1}"

@@ -1,0 +1,74 @@
+"""Nodes that restart again and again, while nearly all are up at any time."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import anyio
+import pytest
+
+import rolecall as rc
+from rolecall.architectures import asp, ebsp, fedasync, fedat, fedbuff, pdp, ps, ssp
+from rolecall.errors import ApplicationFailed, ConfigError
+from rolecall.learn import LogisticRegression
+from rolecall.sim import Churn, Crash
+
+CLIENTS = 12
+
+
+def run(architecture, disturb, devices="sensor*0.01", **options):
+    app = architecture.app(LogisticRegression, "digits", clients=CLIENTS, devices=devices, seed=1, **options)
+
+    async def main():
+        async with rc.simulation(app) as sim:
+            await disturb(sim)
+            return await sim.finished()
+
+    return rc.simulate(main, seed=1, threads="inline")
+
+
+def count_by_round(history, metric):
+    return Counter(each.values["round"] for each in history.metrics if metric in each.values)
+
+
+def restart_in_turn(count, for_s):
+    async def disturb(sim):
+        for number in range(1, count + 1):
+            await anyio.sleep(0.1)
+            sim.now(Crash(f"client{number}", for_s, "kept", "reset"))
+
+    return disturb
+
+
+@pytest.mark.sample(4)
+@pytest.mark.parametrize("architecture", [fedbuff, fedasync, asp, ssp, ps, ebsp, pdp, fedat])
+@pytest.mark.parametrize("count", [9, CLIENTS])
+def test_workers_that_have_returned_count_for_the_quorum(architecture, count):
+    history = run(architecture, restart_in_turn(count, 0.05), rounds=2)
+    assert count_by_round(history, "left_out")[1] > CLIENTS / 2
+    assert count_by_round(history, "pushed")[2] >= CLIENTS
+
+
+def test_workers_that_stay_away_do_not():
+    with pytest.raises(ApplicationFailed, match="QuorumMissed"):
+        run(fedasync, restart_in_turn(9, 1e6), rounds=2)
+
+
+def test_restarts_while_idle_do_not_add_up_to_a_pause():
+    class OnlyFirst(fedasync.FedAsyncServer):
+        def may_start(self, worker, clocks):
+            return worker.home == "client1" or not clocks[worker]
+
+    async def disturb(sim):
+        for round in 2, 3, 4:
+            await sim.until(lambda: any(m.values.get("round") == round and "pushed" in m.values for m in sim.metrics))  # noqa: B023
+            sim.now(Crash("client2", 5.0, "kept", "reset"))  # for two jobs, so that the server notices
+
+    history = run(fedasync, disturb, "sensor", rounds=5, coordinator=OnlyFirst)
+    assert count_by_round(history, "pushed") == dict.fromkeys(range(1, 6), CLIENTS)
+    assert count_by_round(history, "left_out") == {2: 1, 3: 1, 4: 1}
+
+
+def test_the_state_of_churn_is_a_fraction():
+    with pytest.raises(ConfigError, match="a fraction as `state`"):
+        Churn(10, 1, state="kept")
