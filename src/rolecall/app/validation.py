@@ -56,7 +56,7 @@ def _warn_of_unequal_options(app: App, classes: dict[str, Declarations]) -> None
     unequal: dict[str, str] = {}
     for role, declared in classes.items():
         class_, (node, name) = declared.role_class, role.split("/")
-        for path in _list_common_options(class_) if class_.lockstep else ():
+        for path in _list_common_options(class_) if issubclass(class_, Role) and class_.lockstep else ():
             slot, _, option = path.rpartition(".")
             spec = app.roles[node][name].elements.get(slot) if slot else app.roles[node][name]
             if spec is None or option not in spec.options:

@@ -55,11 +55,12 @@ class MoshpitWorker(CatchUpPeer):
         await super().setup()
         peers = sorted({*self.members, *(self.planned_peers or ())}, key=natural_key)
         side = max(2, min(self.group_size, len(peers)))
-        if self.state.side != side or not {*self.state.cells} >= {*(self.planned_peers or ())}:
-            self.state.side = side
-            self.state.cells = [*peers, *[None] * (side ** _count_dimensions(side, len(peers)) - len(peers))]
-            for step in range(self.state.round * self.averages):  # a peer that is new at a resume skips these too
-                self.enter_group(step)
+        if self.state.side == side and {*self.state.cells} >= {*(self.planned_peers or ())}:
+            peers = sorted(filter(None, self.state.cells), key=natural_key)
+        self.state.side = side
+        self.state.cells = [*peers, *[None] * (side ** _count_dimensions(side, len(peers)) - len(peers))]
+        for step in range(self.state.round * self.averages):  # a saved grid may be from the middle of a round
+            self.enter_group(step)
 
     async def one_round(self, params: Tensors, round: int) -> Tensors:
         params = await self.run_local_steps(params, round)

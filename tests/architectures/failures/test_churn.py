@@ -8,7 +8,8 @@ import anyio
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import asp, ebsp, fedasync, fedat, fedbuff, pdp, ps, ssp
+from rolecall.architectures import asp, ebsp, fedasync, fedat, fedavg, fedbuff, moshpit, pdp, ps, ssp
+from rolecall.architectures.base import FastestSelector, TrainingTimeProber
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import LogisticRegression
 from rolecall.sim import Churn, Crash
@@ -72,3 +73,37 @@ def test_restarts_while_idle_do_not_add_up_to_a_pause():
 def test_the_state_of_churn_is_a_fraction():
     with pytest.raises(ConfigError, match="a fraction as `state`"):
         Churn(10, 1, state="kept")
+
+
+def run_with_crashes(app, crashes, **options):
+    async def main():
+        async with rc.simulation(app, **options) as sim:
+            for at_s, node, for_s, state in crashes:
+                sim.at(at_s).crash(node, for_s=for_s, state=state)
+            return await sim.finished()
+
+    return rc.simulate(main, seed=2, threads="inline")
+
+
+def build_moshpit():
+    return moshpit.app(LogisticRegression, "digits", clients=16, rounds=10, devices="sensor", test_every=10)
+
+
+def test_a_moshpit_peer_that_keeps_the_state_of_an_unfinished_round_has_the_common_grid():
+    history = run_with_crashes(build_moshpit(), [(0.66, "node1", 0.85, "none"), (3.56, "node9", 4.13, "kept")])
+    grids = [tuple(state.cells) for state in history.states.values()]
+    assert len(grids) == 16 and len(set(grids)) == 1
+    assert max(count_by_round(history, "left_out"), default=0) < 8
+
+
+def test_a_moshpit_peer_that_returns_downloads_one_model():
+    history = run_with_crashes(build_moshpit(), [(3.56, "node9", 4.13, "none")])
+    assert 1 <= count_by_round(history, "caught_up").total() <= 2  # the second if it then misses its group
+
+
+def test_a_fast_client_that_is_lost_during_its_probe_is_timed_when_it_returns():
+    roles = {"selector": FastestSelector, "trainer": rc.RoleSpec(fedavg.Trainer, extensions=[TrainingTimeProber])}
+    app = fedavg.app(LogisticRegression, "digits", clients=4, fraction=0.5, devices=[1, 1, 0.05, 0.05], **roles)
+    history = run_with_crashes(app, [(0.1, "client2", 1.0, "none")])
+    last = {each.role.home for each in history.metrics if "trained" in each.values and each.values["round"] == 10}
+    assert last == {"client1", "client2"}

@@ -157,8 +157,9 @@ class UnmaskingServer:
             problem = f"A secure sum needs {settings.min_clients} clients, and {len(keys)} took part."
             raise SecureSumFailed(f"{problem} Select more clients for a round.")
         degree, self.threshold = settings.plan_graph(len(keys))
-        remedy = "`dropouts`" if settings.threshold is None else "lower `threshold`"
-        self._hint = hint or f"Raise `deadline_s`, or {remedy} of SecureSum."
+        remedy = "raise `dropouts`" if settings.threshold is None else "lower `threshold`"
+        waiting = "For clients that were late, raise `deadline_s`; for lost ones, set a short one, so rounds end sooner"
+        self._hint = hint or f"{waiting}. Or {remedy} of SecureSum."
         self._keys = dict(keys)
         self._holders = _build_ring(list(keys), degree)
         self._encrypted: dict[str, Mapping[str, bytes]] = {}

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from numbers import Real
 from types import MappingProxyType
-from typing import Final, Self, get_args
+from typing import Final, Self, cast, get_args
 
 import msgspec
 
@@ -288,7 +288,9 @@ class Churn(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Fraction of restarted devices that keep their state."""
 
     def __post_init__(self) -> None:
-        if not (self.up_s > 0 and self.down_s > 0 and isinstance(self.state, Real) and 0 <= self.state <= 1):
+        if not (
+            self.up_s > 0 and self.down_s > 0 and isinstance(cast(object, self.state), Real) and 0 <= self.state <= 1
+        ):
             raise ConfigError("Churn", f"found {self}", hint="Give seconds above 0, and a fraction as `state`")
 
 

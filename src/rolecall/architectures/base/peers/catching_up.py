@@ -114,11 +114,12 @@ class RejoiningReplica(Replica):
         absences.has_waited = self._is_alone()
         if self.state.round >= self.state.downloaded_round:  # a skipped round leaves the model as it is
             self.state.is_cut_off = bool(absences.missing) and self._count_reachable() < max(2, len(absences.missing))
+        downloaded = 0  # the replica may skip to an earlier round than that of the model
         while absences.ahead:
             source = max(absences.ahead, key=absences.ahead.__getitem__)
             finished = absences.ahead.pop(source)
-            if finished >= self.state.round and finished > self.state.downloaded_round:
-                await self.download_model(source)
+            if finished >= self.state.round and finished > max(downloaded, self.state.downloaded_round):
+                downloaded = downloaded if await self.download_model(source) is None else finished
 
     async def _can_follow_group(self) -> bool:
         """Return whether the peers that it lacks for a majority are in a group that continues, and may wait for it."""

@@ -174,7 +174,8 @@ class TrainingTimeProber(rc.Extension):
 class FastestSelector(_ShareSelector):
     """Selects the fraction of the clients that were fastest in a probe before the first round.
 
-    A client whose probe fails, or takes longer than `deadline_s`, counts as the slowest.
+    A client whose probe fails, or takes longer than `deadline_s`, counts as the slowest. One that is lost is
+    probed again when it returns.
     """
 
     probers: rc.Group[TrainingTimeProber] = rc.many("trainers")
@@ -197,11 +198,12 @@ class FastestSelector(_ShareSelector):
         if new:
             patient = self.probers.only(new).within(quorum=0, deadline_s=self.deadline_s)
             replies = await answered(self, patient.call(TrainingTimeProber.probe))
-            self.seconds.update({client: replies.get(client, float("inf")) for client in new})
-            if (timed := sum(math.isfinite(self.seconds[who]) for who in clients)) < self.count(clients):
+            lost = {who for who, error in replies.failures.items() if isinstance(error, rc.errors.RoleLost)}
+            self.seconds.update({client: replies.get(client, math.inf) for client in new if client not in lost})
+            if (timed := sum(math.isfinite(self.seconds.get(who, math.inf)) for who in clients)) < self.count(clients):
                 text = "only %d of %d clients have finished their probe, so untimed clients are selected too. %s."
                 self.logger.warning(text, timed, len(clients), "Raise the selector's deadline_s if they were late")
-        return self._choose_lowest(clients, lambda client: self.seconds[client])
+        return self._choose_lowest(clients, lambda client: self.seconds.get(client, math.inf))
 
 
 def draw_members(rng: np.random.Generator, members: Sequence[rc.RoleId], count: int) -> list[rc.RoleId]:
