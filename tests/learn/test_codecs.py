@@ -342,3 +342,9 @@ def test_a_resolution_is_checked_and_is_the_receivers_in_messages_of_old_checkpo
     assert decode_update(codec, old, delta) == decode_update(codec, sent, delta)
     with pytest.raises(MalformedUpdate, match=f"'{entry}' is 16777215"):
         decode_update(codec, old | Encoded(blobs={entry: b"\xff" * 3}), delta)
+
+
+def test_a_polyline_that_may_have_another_precision_gets_a_warning(rng, caplog):
+    delta = update([1.0])
+    decode_update(make_codec("polyline(7)"), make_codec("polyline").encode(delta, None, rng)[0], delta)
+    assert "Polyline(7) has received a message that states no precision" in caplog.text

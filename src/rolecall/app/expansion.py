@@ -381,7 +381,11 @@ class _Expansion:
         """Warn if two keys make a role's data in the same way from `$ordinal`, which each counts by itself."""
         other, first = self._counted.setdefault(name, (key, spec))
         own, theirs = spec.elements.get("data"), first.elements.get("data")
-        if other != key and own and "$ordinal" in repr(own.options) and repr(own) == repr(theirs):
+        if other == key or not (own and theirs) or (text := repr(own)) != repr(theirs):
+            return
+        objects = [name for name, value in own.options.items() if not isinstance(value, str | int | float | None)]
+        is_same = all(own.options[name] is theirs.options[name] for name in objects)
+        if is_same and "$ordinal" in text and "$node" not in text and "$role" not in text:
             problem = f"{other} and {key} each count $ordinal from 0, so their nodes get the same data"
             cure = "Write one key for all, and vary options with $cycle"
             warn_once(f"{self.source.where((*path, 'elements', 'data'))}: {problem}. {cure}.")

@@ -59,9 +59,10 @@ def _warn_of_unequal_options(app: App, classes: dict[str, Declarations]) -> None
         for path in _list_common_options(class_) if issubclass(class_, Role) and class_.lockstep else ():
             slot, _, option = path.rpartition(".")
             spec = app.roles[node][name].elements.get(slot) if slot else app.roles[node][name]
-            if spec is None or option not in spec.options:
+            if spec is None or (slot and option not in spec.options):
                 continue
-            other, theirs = first.setdefault((name, path), (role, own := spec.options[option]))
+            own = spec.options.get(option, getattr(class_, option, None))
+            other, theirs = first.setdefault((name, path), (role, own))
             if own != theirs and not (is_packed(own) and is_packed(theirs)):  # these cannot be compared
                 own, theirs = (getattr(each, "__name__", each) for each in (own, theirs))
                 unequal.setdefault(path, f"{role} has {option}={own}, but {other} has {theirs}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import pairwise
 
 import anyio
 import pytest
@@ -43,16 +44,16 @@ def restart_in_turn(count, for_s):
 
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("architecture", [fedbuff, fedasync, asp, ssp, ps, ebsp, pdp, fedat])
-@pytest.mark.parametrize("count", [9, CLIENTS])
-def test_workers_that_have_returned_count_for_the_quorum(architecture, count):
-    history = run(architecture, restart_in_turn(count, 0.05), rounds=2)
+def test_workers_that_have_returned_count_for_the_quorum(architecture):
+    history = run(architecture, restart_in_turn(9, 0.05), rounds=2)
     assert count_by_round(history, "left_out")[1] > CLIENTS / 2
     assert count_by_round(history, "pushed")[2] >= CLIENTS
 
 
-def test_workers_that_stay_away_do_not():
+@pytest.mark.parametrize(("count", "for_s"), [(9, 1e6), (CLIENTS, 0.05)], ids=["they stay away", "all jobs are lost"])
+def test_the_quorum_is_still_missed(count, for_s):
     with pytest.raises(ApplicationFailed, match="QuorumMissed"):
-        run(fedasync, restart_in_turn(9, 1e6), rounds=2)
+        run(fedasync, restart_in_turn(count, for_s), rounds=1)
 
 
 def test_restarts_while_idle_do_not_add_up_to_a_pause():
@@ -101,9 +102,18 @@ def test_a_moshpit_peer_that_returns_downloads_one_model():
     assert 1 <= count_by_round(history, "caught_up").total() <= 2  # the second if it then misses its group
 
 
-def test_a_fast_client_that_is_lost_during_its_probe_is_timed_when_it_returns():
+def build_probed(devices):
     roles = {"selector": FastestSelector, "trainer": rc.RoleSpec(fedavg.Trainer, extensions=[TrainingTimeProber])}
-    app = fedavg.app(LogisticRegression, "digits", clients=4, fraction=0.5, devices=[1, 1, 0.05, 0.05], **roles)
-    history = run_with_crashes(app, [(0.1, "client2", 1.0, "none")])
+    return fedavg.app(LogisticRegression, "digits", clients=4, fraction=0.5, devices=devices, **roles)
+
+
+def test_a_client_that_is_lost_in_every_probe_delays_only_two_rounds():
+    history = run_with_crashes(build_probed([1, 1, 1, 1e-3]), [(20 * n, "client4", 0.01, "none") for n in range(1, 12)])
+    ends_s = [0, *(time_s for time_s, _ in history.curve("accuracy", over="time_s"))]
+    assert sum(end_s - start_s > 10 for start_s, end_s in pairwise(ends_s)) == 2
+
+
+def test_a_fast_client_that_is_lost_during_its_probe_is_timed_when_it_returns():
+    history = run_with_crashes(build_probed([1, 1, 0.05, 0.05]), [(0.1, "client2", 1.0, "none")])
     last = {each.role.home for each in history.metrics if "trained" in each.values and each.values["round"] == 10}
     assert last == {"client1", "client2"}

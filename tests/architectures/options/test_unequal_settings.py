@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from importlib import import_module
 
+import numpy as np
 import pytest
 from msgspec import structs
 
@@ -11,7 +12,7 @@ import rolecall as rc
 from rolecall.architectures import fedavg, feddyn, fedprox, ifca, scaffold
 from rolecall.architectures.base import ClientConfigurator, PerClientSettings, PlannedTrainer
 from rolecall.errors import ConfigError, RolecallError
-from rolecall.learn import LogisticRegression, PlanStep, Update
+from rolecall.learn import ArrayDataset, LogisticRegression, PlanStep, Update, shard
 
 
 def build(architecture, **options):
@@ -50,6 +51,14 @@ def test_other_options_of_peers_may_differ(name, change, caplog):
     assert not caplog.messages
 
 
+def test_an_option_is_compared_with_the_default_of_those_that_omit_it(caplog):
+    app = rc.expand(change_one("cosgd", {"tau": 5}))
+    for node in "node1", "node3", "node4":
+        del app.roles[node]["worker"].options["tau"]
+    rc.validate(app)
+    assert "node2/worker has tau=5, but node1/worker has 4" in caplog.text
+
+
 def test_feddyn_names_a_client_with_another_alpha(caplog):
     app, other = build(feddyn, alpha=1), rc.ElementSpec(feddyn.DynamicRegularizer, options={"alpha": 4})
     rc.validate(rc.replace(app, "client*/trainer", algorithm_objective=other))
@@ -65,18 +74,30 @@ def test_a_schedule_for_an_option_that_takes_none_is_refused(option):
 
 
 def test_groups_that_each_partition_the_whole_dataset_get_a_warning(tmp_path, caplog):
-    def expand(*keys):
-        data = "{factory: rolecall.learn:shard, options: {dataset: digits, index: $ordinal, of: $count}}"
+    def expand(*keys, dataset="digits"):
+        data = f"{{factory: rolecall.learn:shard, options: {{dataset: {dataset}, index: $ordinal, of: $count}}}}"
         role = f"{{trainer: {{class: rolecall.architectures.base:Trainer, elements: {{data: {data}}}}}}}"
         path = tmp_path / "app.yaml"
         path.write_text("name: a\nnodes:\n  client[1-4]: {}\nroles:\n" + "".join(f"  {key}: {role}\n" for key in keys))
         rc.expand(rc.load(path))
 
     expand("client[1-4]", "client3")
+    expand("client[1-2]", "client[3-4]", dataset="$node.csv")
     assert not caplog.messages
     expand("client[1-2]", "client[3-4]")
     [message] = caplog.messages
     assert "client[1-2] and client[3-4] each count $ordinal from 0" in message
+
+
+def test_groups_may_partition_different_datasets(caplog):
+    def make_roles(dataset):
+        data = rc.ElementSpec(factory=shard, options={"dataset": dataset, "index": "$ordinal", "of": "$count"})
+        return {"trainer": rc.RoleSpec(fedavg.Trainer, elements={"data": data})}
+
+    one, other = (ArrayDataset(np.full((8, 2), value, "f4"), np.zeros(8, int), 2) for value in (0, 1))
+    roles = {"client[1-2]": make_roles(one), "client[3-4]": make_roles(other)}
+    rc.expand(rc.App(name="a", nodes={"client[1-4]": rc.NodeSpec()}, roles=roles))
+    assert not caplog.messages
 
 
 class GrowingEpochs(ClientConfigurator):

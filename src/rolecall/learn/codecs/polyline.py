@@ -7,6 +7,7 @@ from typing import Any, Final
 import numpy as np
 
 from rolecall.core.errors import CallerError
+from rolecall.core.notices import warn_once
 from rolecall.core.options import check_integer
 from rolecall.core.tensor_buffers import Array
 from rolecall.learn.codecs.base import Encoded, MalformedUpdate, VectorCodec, pack_setting, unpack_setting
@@ -62,6 +63,9 @@ class Polyline(VectorCodec):
             longer = np.flatnonzero(lengths > place)
             bits = codes[ends[longer] - lengths[longer] + place] & (_MORE - 1)
             numbers[longer] |= bits.astype(np.int64) << (_BITS * place)
+        if self.precision != 4 and "polyline.p" not in encoded.blobs:
+            problem = f"Polyline({self.precision}) has received a message that states no precision, and assumes its own"
+            warn_once(f"{problem}. That is wrong if the sender has the default, 4. Give both the same precision.")
         precision = unpack_setting(encoded, "polyline.p", self.precision, *_PRECISIONS)
         values: Array = np.cumsum((numbers >> 1) ^ -(numbers & 1)) / 10**precision
         return values.astype(dtype)

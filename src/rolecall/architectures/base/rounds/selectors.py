@@ -175,7 +175,7 @@ class FastestSelector(_ShareSelector):
     """Selects the fraction of the clients that were fastest in a probe before the first round.
 
     A client whose probe fails, or takes longer than `deadline_s`, counts as the slowest. One that is lost is
-    probed again when it returns.
+    probed once more when it returns.
     """
 
     probers: rc.Group[TrainingTimeProber] = rc.many("trainers")
@@ -185,6 +185,7 @@ class FastestSelector(_ShareSelector):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.seconds: dict[rc.RoleId, float] = {}
+        self._lost_once: set[rc.RoleId] = set()
 
     def snapshot(self) -> dict[rc.RoleId, float] | None:
         return self.seconds
@@ -199,6 +200,8 @@ class FastestSelector(_ShareSelector):
             patient = self.probers.only(new).within(quorum=0, deadline_s=self.deadline_s)
             replies = await answered(self, patient.call(TrainingTimeProber.probe))
             lost = {who for who, error in replies.failures.items() if isinstance(error, rc.errors.RoleLost)}
+            lost -= self._lost_once  # all wait for a probe, which may also be what ends the client
+            self._lost_once |= lost
             self.seconds.update({client: replies.get(client, math.inf) for client in new if client not in lost})
             if (timed := sum(math.isfinite(self.seconds.get(who, math.inf)) for who in clients)) < self.count(clients):
                 text = "only %d of %d clients have finished their probe, so untimed clients are selected too. %s."
@@ -272,7 +275,7 @@ class PerClientSettings(Tolerant):
     def _report_replaced_ask(self) -> None:
         bases = type(self).__mro__
         owner = next((base for base in bases[bases.index(PerClientSettings) + 1 :] if "ask" in vars(base)), None)
-        if owner is None or "_hook_needs" in vars(owner):  # `Coordinator` itself
+        if owner is None or (is_packaged(owner) and owner.__name__ == "Coordinator"):  # its module imports this one
             return
         problem = f"it replaces `ask` of {owner.__name__}"
         if is_packaged(owner):

@@ -76,8 +76,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
     server migrates, start again from the current model.
 
     A worker that is lost, raises an error, misses the deadline or pushes values that are not finite is excluded: it
-    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds; a restart
-    while it is idle does not lengthen that pause.
+    leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds. That
+    sequence begins again if it is lost while idle, and its first loss after a successful job is not counted.
 
     A fractional `quorum` counts all workers seen so far; those that have returned count as present. With 0, a round
     ends when no worker is left, and all are tried again in the next.
@@ -227,7 +227,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
         if has_own_hook(type(self), "finish_round"):
             await self._collect_model()
         await self.finish_round()
-        if not self._measured and (is_deserted or not self.quorum):
+        if not self._measured and not self.quorum:
             self._report_empty_round(round, "every job has failed")
         elif self._has_skipped_step and self.version == version:
             self._report_empty_round(round, "too few updates have arrived for the rule")
@@ -418,7 +418,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
             return
         members, absent = self.trainers, self.progress.excluded.keys() - (latest or ())
         lost = (who for who in absent if not self.progress.excluded[who].failures and who not in self.clocks)
-        if sum(who in members for who in lost) >= missing:  # they have returned, and work from the next round on
+        is_empty_round = self.jobs_done and not (self.clocks or self._measured)
+        if not is_empty_round and sum(who in members for who in lost) >= missing:  # they work from the next round on
             return
         earlier = {who: RolecallError(one.why) for who, one in self.progress.excluded.items() if who not in self.clocks}
         where = f"{self.id}: round {self.state.round + 1}"

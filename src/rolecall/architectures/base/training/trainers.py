@@ -240,8 +240,8 @@ class Trainer(Learner, LocalTester):
             warn_once(f"PerClientSettings calls `train_as`, so `train` of {owner.__name__} has no effect.")
         for name, own in ("batch_size", self.batch_size), ("lr", learn.lr_at(self.lr, round)):
             if name not in step.inherits and own != getattr(step, name) == getattr(learn.PlanStep(), name):
-                problem = f"The configurator's {name}={getattr(step, name)}, PlanStep's default, replaces the trainer's"
-                warn_once(f"{problem}. To keep that, give the step inherits=({name!r},).")
+                problem = f"The configurator's {name}={getattr(step, name)} replaces the trainer's"
+                warn_once(f"{problem}. If it is only PlanStep's default, give the step inherits=({name!r},).")
         return await self.train_as(params, round, step)
 
     def _require_own_local_steps(self) -> None:
