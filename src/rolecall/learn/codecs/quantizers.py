@@ -74,9 +74,8 @@ class QSGD(VectorCodec):
         levels = _round_at_random(np.minimum(_divide(np.abs(vector), scales, self.bucket), 1) * self.levels, rng)
         kept = np.flatnonzero(levels)
         blobs = {"nonzero": encode_indices(kept), "levels": encode_gamma(levels[kept])}
-        return Encoded({"scales": scales, "signs": np.packbits(vector[kept] < 0)}, blobs) | pack_setting(
-            "qsgd.s", self.levels
-        )
+        encoded = Encoded({"scales": scales, "signs": np.packbits(vector[kept] < 0)}, blobs)
+        return encoded | pack_setting("qsgd.s", self.levels)
 
     def unpack(self, encoded: Encoded, size: int, dtype: np.dtype[Any]) -> Array:
         kept = decode_indices(encoded.blob("nonzero"), size)

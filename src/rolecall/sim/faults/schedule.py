@@ -288,9 +288,8 @@ class Churn(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Fraction of restarted devices that keep their state."""
 
     def __post_init__(self) -> None:
-        if not (
-            self.up_s > 0 and self.down_s > 0 and isinstance(cast(object, self.state), Real) and 0 <= self.state <= 1
-        ):
+        is_fraction = isinstance(cast(object, self.state), Real) and 0 <= self.state <= 1
+        if not (self.up_s > 0 and self.down_s > 0 and is_fraction):
             raise ConfigError("Churn", f"found {self}", hint="Give seconds above 0, and a fraction as `state`")
 
 
