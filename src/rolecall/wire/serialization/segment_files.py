@@ -2,12 +2,16 @@
 
 Safetensors reads no header above 100 MB, so nothing that grows is in the header. There are two tensors: `sizes`, with
 the size of each segment, and `content`, with their bytes. The header has the CRC-32 of both.
+
+Many roles may hold the same model. So a segment that repeats an earlier one has no content, and its entry in `sizes`
+is `2**63` plus the index of that one.
 """
 
 from __future__ import annotations
 
 import os
 import zlib
+from collections import Counter
 from collections.abc import Buffer, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -28,6 +32,9 @@ HEADER_BYTES: Final = 100_000_000
 """The largest header that safetensors reads."""
 _SIZE: Final = np.dtype("<u8")
 _BLOCK_BYTES: Final = 4 << 20
+_REPEAT: Final = 1 << 63
+_REPEATED_BYTES: Final = 1024
+"""The size from which a segment is worth comparing with others."""
 
 
 class _Header(msgspec.Struct):
@@ -50,8 +57,10 @@ def write_segments(path: Path, metadata: Mapping[str, str], segments: Sequence[S
         OSError: it cannot be written.
         DataError: it cannot be read back.
     """
-    sizes = np.fromiter(map(len, segments), _SIZE, len(segments)).tobytes()
-    total, checksum = sum(map(len, segments)), compute_checksum([sizes, *segments])
+    repeats = _find_repeats(segments)
+    table = [_REPEAT + repeats[index] if index in repeats else len(each) for index, each in enumerate(segments)]
+    sizes, stored = np.array(table, _SIZE).tobytes(), [each for at, each in enumerate(segments) if at not in repeats]
+    total, checksum = sum(map(len, stored)), compute_checksum([sizes, *stored])
     entries = {
         "sizes": {"dtype": "U64", "shape": [len(segments)], "data_offsets": [0, len(sizes)]},
         "content": {"dtype": "U8", "shape": [total], "data_offsets": [len(sizes), len(sizes) + total]},
@@ -64,7 +73,24 @@ def write_segments(path: Path, metadata: Mapping[str, str], segments: Sequence[S
             if file.read(len(header)) != header or compute_checksum(blocks) != checksum:
                 raise DataError(path, "what was written cannot be read back", "Check the disk")
 
-    write_whole(path, [header, sizes, *segments], verify=verify)
+    write_whole(path, [header, sizes, *stored], verify=verify)
+
+
+def _find_repeats(segments: Sequence[Segment]) -> dict[int, int]:
+    """Return the index of the first equal segment for each that repeats one."""
+    counts, firsts, repeats = Counter(map(len, segments)), dict[tuple[int, int], int](), dict[int, int]()
+    for index, segment in enumerate(segments):
+        if len(segment) >= _REPEATED_BYTES and counts[len(segment)] > 1:
+            first = firsts.setdefault((len(segment), zlib.crc32(segment)), index)
+            if first != index and _are_equal(memoryview(segments[first]), memoryview(segment)):
+                repeats[index] = first
+    return repeats
+
+
+def _are_equal(first: memoryview, second: memoryview) -> bool:
+    """Compare two segments of one size in blocks; `==` of memoryviews is many times slower."""
+    blocks = (slice(start, start + _BLOCK_BYTES) for start in range(0, len(first), _BLOCK_BYTES))
+    return all(bytes(first[block]) == bytes(second[block]) for block in blocks)
 
 
 def read_metadata(path: Path) -> dict[str, str]:
@@ -74,7 +100,7 @@ def read_metadata(path: Path) -> dict[str, str]:
 
 
 def read_segments(path: Path) -> list[Segment]:
-    """Return what `write_segments` wrote, each segment in memory of its own; raise `DataError` if it is damaged."""
+    """Return what `write_segments` wrote, with repeats as one object; raise `DataError` if it is damaged."""
     with _opened(path) as (file, header):
         left = os.fstat(file.fileno()).st_size - file.tell()
         match header.sizes:
@@ -83,10 +109,15 @@ def read_segments(path: Path) -> list[Segment]:
             case _:
                 raise ValueError("it has no table of sizes")
         sizes = np.frombuffer(table, _SIZE).tolist()
-        if len(table) + sum(sizes) != left:
-            raise ValueError(f"its content should have {len(table) + sum(sizes):,} bytes, and has {left:,}")
-        segments: list[Segment] = [file.read(size) for size in sizes]
-    if compute_checksum([table, *segments]) != (header.metadata or {}).get(CHECKSUM):
+        if (expected := len(table) + sum(size for size in sizes if size < _REPEAT)) != left:
+            raise ValueError(f"its content should have {expected:,} bytes, and has {left:,}")
+        segments: list[Segment] = []
+        for index, size in enumerate(sizes):
+            if size - _REPEAT >= index:
+                raise ValueError(f"segment {index} refers to one that does not precede it")
+            segments.append(file.read(size) if size < _REPEAT else segments[size - _REPEAT])
+    stored = (segment for segment, size in zip(segments, sizes, strict=True) if size < _REPEAT)
+    if compute_checksum([table, *stored]) != (header.metadata or {}).get(CHECKSUM):
         hint = "Copy it again, or use another file"
         raise DataError(path, "the file is damaged: its checksum does not match its content", hint)
     return segments
