@@ -196,6 +196,9 @@ def _assemble(build: Build) -> rc.App:
     linked = [[j for j in range(len(ids)) if j != i and row[j]] for i, row in enumerate(matrix)]
     # `finish_peers` gives the sites' names to relationships, but not to options.
     named = [*map(str, name_members("worker", count, build.sites.names if build.sites else ())), *ids[count:]]
+    if apart := _find_unreachable(linked):
+        text = "cosgd: weights has no path from %s to %s, so their models never mix. Link them by a weight above 0."
+        logging.getLogger(__name__).warning(text, named[0], named[min(apart)])
     rows = [{named[j]: row[j] for j in others} for row, others in zip(matrix, linked, strict=True)]
     nodes = f"auxiliary[1-{auxiliary}]"
     variables = {nodes: rc.RoleSpec(AuxiliaryVariable, {"weights": {"$cycle": rows[count:]}})} if auxiliary else {}
@@ -241,6 +244,14 @@ def _add_auxiliary(build: Build, app: rc.App, nodes: str, variable: rc.RoleSpec)
     variable = rc.RoleSpec(variable.class_, {**shared, **variable.options}, elements, extensions)
     roles = {**app.roles, nodes: {"worker": variable}}
     return structs.replace(app, nodes={**app.nodes, nodes: rc.NodeSpec()}, roles=roles, relationships=relationships)
+
+
+def _find_unreachable(linked: list[list[int]]) -> set[int]:
+    """Return the nodes to which the first has no path, given the neighbours of each."""
+    left, reached = set(range(1, len(linked))), {0}
+    while reached := left.intersection(other for each in reached for other in linked[each]):
+        left -= reached
+    return left
 
 
 def _read_matrix(weights: npt.ArrayLike, workers: int, auxiliary: int) -> list[list[float]]:

@@ -302,7 +302,8 @@ def tree(nodes: int, clusters: Sequence[int]) -> list[tuple[str, int, list[str]]
     Each layer is split into one part per cluster; an aggregator runs on the first node of its part.
     """
     if list(clusters) != sorted(clusters, reverse=True) or not all(1 <= count <= nodes for count in clusters):
-        raise ConfigError("etree", f"clusters={(*clusters,)} for {nodes} nodes", hint="Higher layers cannot be larger")
+        hint = f"Give each layer 1 to {nodes} clusters, and no more than the layer below it"
+        raise ConfigError("etree", f"clusters={(*clusters,)} for {nodes} nodes", hint=hint)
     found: list[tuple[str, int, list[str]]] = []
     below = [(f"node{number}", "leaf") for number in range(1, nodes + 1)]
     for layer, count in enumerate((*clusters, 1), 1):

@@ -35,6 +35,7 @@ from rolecall.core.tensors import Tensors
 __all__ = ("GlobalAverageSchedule", "PGAWorker", "app")
 
 _LOSS = "gossip-pga loss"  # no module has a tensor of this name
+_LONGEST_PERIOD = 2**31  # a loss near 0 would give an integer that no message or checkpoint can hold
 
 
 class GlobalAverageSchedule(msgspec.Struct, frozen=True):
@@ -124,7 +125,7 @@ class PGAWorker(CatchUpPeer, CooperativeWorker, DPSGDNode):
             elif round <= self.warmup:
                 initial = (initial + loss) / 2
             else:
-                period = math.ceil(initial / loss * self.period)
+                period = math.ceil(min(initial / loss * self.period, _LONGEST_PERIOD))
         return GlobalAverageSchedule(round + period, period, initial)
 
 

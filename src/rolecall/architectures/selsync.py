@@ -34,6 +34,7 @@ from rolecall.architectures.base.tolerance import has_own_hook
 from rolecall.architectures.base.training.local import count_samples, list_user_objectives
 from rolecall.architectures.base.training.model_needs import GRADIENTS, ModelNeed
 from rolecall.architectures.cosgd import CooperativeWorker
+from rolecall.core.errors import summary_of
 from rolecall.core.options import Configurable
 from rolecall.core.randomness import DRAW_KEY
 from rolecall.core.tensors import Tensors
@@ -122,15 +123,11 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
         earlier = round * self.local_steps if epochs is None else len(state.squared_norms)
         self._wants_average = earlier + 1 < self.window  # the window is not full at the first step
         smoothing = self.smoothing or min(1.0, len(self.members) / 100)
-        last_turn = state.turn + (epochs or 0)  # an epoch is a pass over one chunk
-        for _ in range(self.local_steps) if epochs is None else iter(lambda: state.turn, last_turn):
-            place = 0 if self.chunks is None else state.turn % self.chunks.count
-            chunk, batch = await self._next_batch()
-            token = DRAW_KEY.set((place,) if place else ())  # all chunks of a rotation have the same batch numbers
-            try:
-                params, norm = await self._step(params, round, chunk, batch)
-            finally:
-                DRAW_KEY.reset(token)
+        left = self.local_steps if epochs is None else epochs  # an epoch is a pass over one chunk
+        while left > 0:
+            params, norm = await self._step_on_usable_chunk(params, round)
+            if epochs is None or state.batch == 0:
+                left -= 1
             if norm is None:
                 continue
             state.squared_norms = [*state.squared_norms[-self.window :], norm**2]
@@ -157,6 +154,31 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
             self.log(round=round, synchronized=self._averages)
             self._averages = 0
         await super().report_round(round, params)
+
+    async def _step_on_usable_chunk(self, params: Tensors, round: int) -> tuple[Tensors, float | None]:
+        """Take the next step, and skip chunks of others on which it fails; one would otherwise end all workers.
+
+        An error that the data have not caused recurs on the worker's own chunk, and is raised there.
+        """
+        skipped: dict[int, str] = {}
+        first, count = (0, 1) if self.chunks is None else (self.chunks.first, self.chunks.count)
+        while True:
+            place = (turn := self.state.turn) % count
+            token = DRAW_KEY.set((place,) if place else ())  # all chunks of a rotation have the same batch numbers
+            try:
+                result = await self._step(params, round, *await self._next_batch())
+                break
+            except Exception as error:
+                if not place:
+                    raise
+                skipped[(first + place) % count + 1] = summary_of(error)
+                self.state.turn, self.state.batch = turn + 1, 0
+            finally:
+                DRAW_KEY.reset(token)
+        for number, why in skipped.items():
+            text = "skips chunk %d of %d whenever it fails. Repair its data, or give rotate=False. The error: %s"
+            warn_once(self, number, text, number, count, why)
+        return result
 
     async def _step(self, params: Tensors, round: int, chunk: Dataset, batch: int) -> tuple[Tensors, float | None]:
         """Return the model after one step, and the norm of the gradient; None if the step was discarded."""

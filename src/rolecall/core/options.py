@@ -47,6 +47,8 @@ class Option(msgspec.Struct, frozen=True):
             advice = self.hint or f"Give {self.describe_range()}"
             if self.choices:
                 advice += f".{nearest(str(each), map(str, self.choices))}"
+            elif isinstance(each, Real) and math.isinf(each):
+                advice += ". It must be finite"
             require(who, name, each, False, advice)
 
     def describe_range(self) -> str:

@@ -190,9 +190,9 @@ class BatchReader:
 
     def too_few(self) -> CallerError:
         """Return the error for a batch of one sample in a module that needs two."""
-        cause, cure = (
-            ("has only one sample", "Give it more") if len(self._data) == 1 else ("is read one by one", "Read more")
-        )
+        cause, cure = "is read one by one", "Raise batch_size"
+        if len(self._data) == 1:
+            cause, cure = "has only one sample", "Give it more"
         if len(self._data) == 1 and (held_out := getattr(self._data, "held_out", None)):
             cause += f" for this client to train on, beside {len(held_out)} held out for tests"
         needed = "and batch normalisation trains on two or more at a time"

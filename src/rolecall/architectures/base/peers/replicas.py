@@ -191,7 +191,7 @@ class Replica(RoundHooks, Worker):
             found = await self.gradient(params, step, data)
         except NotFinite as error:
             self._bad_gradients += 1
-            if self._bad_gradients == 3:
+            if self._bad_gradients >= 3:
                 raise
             self.leave_out({self.id: error}, self.state.round + 1)
             return None

@@ -1,0 +1,100 @@
+"""Datasets that are empty or too small, and settings at the ends of their ranges."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+from torch import nn
+
+import rolecall as rc
+from rolecall.architectures import cosgd, dpsgd, etree, fedavg, gossip, gossip_pga, selsync
+from rolecall.learn import ArrayDataset, Objective, TorchModel
+
+
+def samples(count):
+    x = np.random.default_rng(count).standard_normal((count, 3), dtype=np.float32)
+    return ArrayDataset(x, x.argmax(1))
+
+
+def run(app, **options):
+    return rc.run_sync(app, engine="sim", seed=1, **options)
+
+
+def list_tested(history, round):
+    return sorted(m.role.home for m in history.metrics if "accuracy" in m.values and m.values["round"] == round)
+
+
+def with_batch_norm():
+    return nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 3))
+
+
+def with_nan(count):
+    return ArrayDataset(np.full((count, 3), np.nan, np.float32), np.zeros(count, np.int64))
+
+
+@pytest.mark.parametrize("unusable", [samples(0), samples(1), with_nan(40)], ids=["empty", "single", "nan"])
+@pytest.mark.parametrize("length", [{"local_steps": 2}, {"epochs": 1}], ids=["steps", "epochs"])
+def test_selsync_workers_skip_an_unusable_chunk_of_another(caplog, unusable, length):
+    data = [samples(20), unusable, samples(21), samples(22)]
+    app = selsync.app(with_batch_norm, data, test=samples(50), rounds=20, batch_size=8, **length)
+    history = run(app)
+    assert [failure.role for failure in history.failures] == ["node2/worker"]
+    assert list_tested(history, 20) == ["node1", "node3", "node4"]
+    assert history.last("accuracy", "node1/worker") > 0.8
+    assert caplog.text.count("skips chunk 2 of 4") == 3
+
+
+def test_selsync_still_fails_if_the_cause_is_not_a_chunk():
+    class Failing(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            if context.round > 3:
+                raise ValueError("a mistake in the objective")
+            return 0 * outputs.sum()
+
+    app = selsync.app(nn.Linear(3, 3), [samples(n) for n in (8, 9, 10)], test=samples(5), objective=Failing(), rounds=4)
+    with pytest.raises(rc.errors.ApplicationFailed, match="a mistake in the objective"):
+        run(app)
+
+
+@pytest.mark.parametrize("builder", [fedavg, dpsgd])
+def test_builder_names_empty_datasets(caplog, builder):
+    builder.app(nn.Linear(3, 3), [samples(n) for n in (5, 0, 6, 0)], test={"a": samples(5), "b": samples(0)})
+    assert "data: 2 of 4 datasets have no samples, such as the one at index 1" in caplog.text
+    assert "test: the dataset 'b' has no samples" in caplog.text
+
+
+def test_adaptive_period_of_gossip_pga_fits_in_a_checkpoint(tmp_path):
+    x = np.eye(3, dtype=np.float32)[np.arange(12) % 3]
+    data, model = ArrayDataset(x, x * 0), TorchModel(nn.Linear(3, 3, bias=False), loss="mse")
+
+    def build(rounds):
+        return gossip_pga.app(model, [data] * 3, test=data, adaptive=True, period=16, rounds=rounds, lr=3.5)
+
+    history = run(build(40), checkpoints=tmp_path)
+    assert history.last("period", "node1/worker") > 1e9
+    assert run(build(41), checkpoints=tmp_path, resume="last").resumed_round == 40
+
+
+@pytest.mark.parametrize(
+    ("weights", "unreached"),
+    [
+        ([[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]], "auxiliary1/worker"),
+        ([[0.5, 0, 0.5], [0, 1, 0], [0.5, 0, 0.5]], "node2/worker"),
+        ([[0.5, 0, 0.5], [0, 0.5, 0.5], [0.5, 0.5, 0]], None),
+    ],
+)
+def test_cosgd_warns_of_weights_that_split_the_nodes(caplog, weights, unreached):
+    cosgd.app(nn.Linear(3, 3), [samples(8), samples(9)], test=samples(5), weights=weights, auxiliary=1)
+    assert (f"no path from node1/worker to {unreached}" in caplog.text) if unreached else not caplog.text
+
+
+def test_errors_say_what_to_change():
+    data = [samples(8), samples(9)]
+    with pytest.raises(rc.errors.ConfigError, match="Give each layer 1 to 2 clusters"):
+        etree.app(nn.Linear(3, 3), data, clusters=(3,))
+    with pytest.raises(rc.errors.ConfigError, match="period_s is inf.*finite"):
+        gossip.app(nn.Linear(3, 3), data, period_s=math.inf)
+    with pytest.raises(rc.errors.ApplicationFailed, match="Raise batch_size"):
+        run(fedavg.app(with_batch_norm, data, batch_size=1))
