@@ -111,11 +111,10 @@ class RolePlaces:
         Those are its roles and those that had moved there when it was lost, but for the ones that are on other nodes,
         are just coming there, or have been dismissed.
         """
-        others = [roles for places in (self.roles, self._coming) for there, roles in places.items() if there != node]
-        elsewhere = {role for roles in (*others, self.dismissed) for role in roles}
         specs = {role: app.roles.get(role.home, {}).get(role.name) for role in self._lost.get(node, ())}
-        moved = {role: spec for role, spec in specs.items() if spec is not None and role not in elsewhere}
         own = [RoleId.of(node, name) for name in app.roles.get(node, {})]
+        elsewhere = {role for role in (*own, *specs) if role in self.dismissed or self._list_places(role) - {node}}
+        moved = {role: spec for role, spec in specs.items() if spec is not None and role not in elsewhere}
         self._coming[node] = [role for role in (*own, *moved) if role not in elsewhere]
         left = [role for role in own if role in elsewhere]
         return msgspec.structs.replace(request, elsewhere=left, moved=moved, is_late=True, was_lost=node in self._lost)
@@ -130,7 +129,12 @@ class RolePlaces:
 
     def is_placed(self, role: RoleId) -> bool:
         """Return whether a role is on a node, or is being deployed to one."""
-        return any(role in roles for places in (self.roles, self._coming) for roles in places.values())
+        return bool(self._list_places(role))
+
+    def _list_places(self, role: RoleId) -> set[str]:
+        """Return the nodes that have a role or are being given it; all are searched only if it has ever left home."""
+        nodes = (*self.roles, *self._coming) if role in self.travelled else (role.home,)
+        return {node for node in nodes if role in self.roles.get(node, ()) or role in self._coming.get(node, ())}
 
     def home(self, role: RoleId) -> str:
         """Return the node that a role is on, or would be on."""
