@@ -169,6 +169,9 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     def count_combined(self, workers: int) -> int:
         return count_share(self.fraction, max(1, workers // self.tiers))
 
+    def _has_long_rounds(self) -> bool:
+        return self.fraction < 1
+
     def _is_active(self, tier: Tier) -> bool:
         present = (who in self.clocks and who not in self.progress.excluded for who in tier.members)
         return not tier.is_outdated and any(present)

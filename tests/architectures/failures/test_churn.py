@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import asp, ebsp, fedasync, fedat, fedavg, fedbuff, moshpit, pdp, ps, ssp
+from rolecall.architectures import asp, ebsp, fedasync, fedat, fedavg, fedbuff, hermes, moshpit, pdp, ps, ssp
 from rolecall.architectures.base import FastestSelector, TrainingTimeProber
 from rolecall.errors import ApplicationFailed, ConfigError
 from rolecall.learn import LogisticRegression
@@ -117,3 +117,68 @@ def test_a_fast_client_that_is_lost_during_its_probe_is_timed_when_it_returns():
     history = run_with_crashes(build_probed([1, 1, 0.05, 0.05]), [(0.1, "client2", 1.0, "none")])
     last = {each.role.home for each in history.metrics if "trained" in each.values and each.values["round"] == 10}
     assert last == {"client1", "client2"}
+
+
+SAMPLING = {
+    "fedbuff": (fedbuff, {"fraction": 0.25, "buffer_size": 2}),
+    "fedasync": (fedasync, {"concurrency": 3}),
+    "asp": (asp, {"fraction": 0.25}),
+    "asp with shards": (asp, {"fraction": 0.25, "shards": 2}),
+    "hermes": (hermes, {"fraction": 0.25}),
+    "fedat": (fedat, {"fraction": 0.25, "tiers": 1}),
+}
+
+
+def list_events(history, round):
+    """Return the pushes and exclusions of a round, in order."""
+    found = (each.values for each in history.metrics if each.values.get("round") == round)
+    return [(kind, values[kind]) for values in found for kind in ("pushed", "left_out") if kind in values]
+
+
+async def wait_for_push(sim, round):
+    await sim.until(
+        lambda: any(m.values.get("round") == round and "pushed" in m.values for m in sim.metrics), within_s=1e5
+    )
+
+
+@pytest.mark.parametrize("name", SAMPLING)
+def test_a_server_that_samples_draws_returned_workers_in_the_same_round(name):
+    async def disturb(sim):
+        await wait_for_push(sim, 1)
+        began_s = sim.time_s
+        await wait_for_push(sim, 2)
+        for number in range(1, CLIENTS - 2):
+            sim.now(Crash(f"client{number}", (sim.time_s - began_s) / 3, "kept", "reset"))
+
+    architecture, options = SAMPLING[name]
+    events = list_events(run(architecture, disturb, rounds=2, quorum=1, **options), 2)
+    lost_at = {who: at for at, (kind, who) in enumerate(events) if kind == "left_out"}
+    assert len(lost_at) == CLIENTS - 3
+    assert any(kind == "pushed" and lost_at.get(who, at) < at for at, (kind, who) in enumerate(events))
+
+
+def test_a_worker_that_is_lost_in_every_job_is_tried_twice_in_a_round():
+    class Preferring(fedasync.FedAsyncServer):
+        def candidates(self):
+            return sorted(self.clocks.idle, key=lambda who: who.home != "client1")[: 2 - len(self.clocks.busy)]
+
+    async def disturb(sim):
+        await wait_for_push(sim, 1)
+        for number in range(1, 400):
+            sim.at(sim.time_s + number / 10).crash("client1", for_s=0.01)
+
+    devices = ["sensor*0.001", *["sensor"] * (CLIENTS - 1)]
+    history = run(fedasync, disturb, devices, rounds=1, concurrency=2, coordinator=Preferring)
+    assert list_events(history, 1).count(("left_out", "client1/trainer")) == 2
+
+
+def test_a_hermes_worker_that_restarts_unnoticed_counts_as_lost_and_pulls_again():
+    async def disturb(sim):
+        await wait_for_push(sim, 3)
+        for number in range(1, CLIENTS + 1):
+            await anyio.sleep(0.1)
+            sim.now(Crash(f"client{number}", 0.05, "none", "reset"))
+
+    history = run(hermes, disturb, "sensor*0.05", rounds=5, fraction=0.1, quorum=0.9)
+    assert any("without its model" in each.values.get("why", "") for each in history.metrics)
+    assert count_by_round(history, "pushed")[5] > CLIENTS / 2

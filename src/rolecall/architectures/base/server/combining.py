@@ -47,6 +47,9 @@ class SamplingServer(ParameterServer):
     def _limit_busy_workers(self) -> int | None:
         return None if self._given_fraction == 1 else count_share(self._given_fraction, len(self.clocks))
 
+    def _has_long_rounds(self) -> bool:
+        return self._limit_busy_workers() is not None
+
     def count_combined(self, workers: int) -> int:
         """Return how many updates the smallest step combines if there are this many workers, and none fails."""
         return count_share(self._given_fraction, workers)

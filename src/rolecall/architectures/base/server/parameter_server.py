@@ -77,7 +77,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
 
     A worker that is lost, raises an error, misses the deadline or pushes values that are not finite is excluded: it
     leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds. That
-    sequence begins again if it is lost while idle, and its first loss after a successful job is not counted.
+    sequence begins again if it is lost while idle, and its first loss after a successful job is not counted. A server
+    that keeps only some of its workers busy has long rounds, and so admits such a worker as soon as it returns.
 
     A fractional `quorum` counts all workers seen so far; those that have returned count as present. With 0, a round
     ends when no worker is left, and all are tried again in the next.
@@ -205,6 +206,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
             raise ConfigError("transforms", f"{self.id} does not declare what its workers push", hint=hint)
         self.clocks = Clocks(self.progress.clocks)
         self._members: tuple[rc.RoleId, ...] = ()
+        self._present = frozenset[rc.RoleId]()
+        self._awaited = set[rc.RoleId]()  # the excluded workers that are tried again once they have returned
         self._busy_limits = {}
         waiting = [(who, each) for who, each in self.progress.excluded.items() if each.until > self.state.round + 2]
         for worker, exclusion in waiting[:WARNINGS]:  # the user may have repaired it before resuming
@@ -219,6 +222,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
             await self._start_workers()
             await self._receive_next()
             self._exclude_departed()
+            if self._measured and self._has_long_rounds():  # a round whose jobs are all lost must miss its quorum
+                self._admit_returned()
             if is_deserted := not self.clocks:
                 await self._readmit_workers()  # hooks may rely on there being a worker
             await self._call_after_job()
@@ -380,6 +385,17 @@ class ParameterServer(RoundCoordinator, ServerLink):
             is_due = worker not in excluded or excluded[worker].until <= self.state.round + 1
             if is_due and worker not in self.clocks:
                 self.clocks.admit(worker, slowest)
+        self._awaited = {who for who, each in excluded.items() if not each.failures and who not in self.clocks}
+
+    def _has_long_rounds(self) -> bool:
+        """Return whether most workers idle at any time, and nothing depends on their number within a round."""
+        return False
+
+    def _admit_returned(self) -> None:
+        for worker in sorted(self._awaited & self._present):
+            self._awaited.remove(worker)
+            if worker not in self.clocks:
+                self.clocks.admit(worker, self.clocks.slowest)
 
     async def _readmit_workers(self) -> None:
         """Try the excluded workers again at once, since too few are left; wait for one if all are lost."""
@@ -391,10 +407,9 @@ class ParameterServer(RoundCoordinator, ServerLink):
 
     def _exclude_departed(self) -> None:
         """Exclude the idle workers that have left; the job of a busy one fails by itself."""
-        members = self.trainers
-        if members.ids is not self._members:
-            self._members = members.ids
-            for worker in [worker for worker in self.clocks.idle if worker not in members]:
+        if (members := self.trainers.ids) is not self._members:
+            self._members, self._present = members, frozenset(members)
+            for worker in [worker for worker in self.clocks.idle if worker not in self._present]:
                 self._exclude(worker, _departure_of(worker), has_worked=False)
 
     def _exclude(self, worker: rc.RoleId, error: Exception, *, has_worked: bool = True) -> None:
@@ -405,6 +420,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
         until = round + 2 ** max(0, failures - 1)
         self.progress.excluded[worker] = Exclusion(summarize_for_others(error), failures, until)
         self.clocks.remove(worker)
+        if not failures:
+            self._awaited.add(worker)
         self._failures += 1
         self.leave_out({worker: error}, round)
         self.on_exclude(worker)
@@ -416,10 +433,9 @@ class ParameterServer(RoundCoordinator, ServerLink):
     def _require_quorum(self, latest: dict[rc.RoleId, Exception] | None = None) -> None:
         if (missing := (needed := self._count_needed()) - len(self.clocks)) <= 0:
             return
-        members, absent = self.trainers, self.progress.excluded.keys() - (latest or ())
-        lost = (who for who in absent if not self.progress.excluded[who].failures and who not in self.clocks)
+        returned = self._awaited.intersection(self.trainers.ids).difference(latest or ())
         is_empty_round = self.jobs_done and not (self.clocks or self._measured)
-        if not is_empty_round and sum(who in members for who in lost) >= missing:  # they work from the next round on
+        if not is_empty_round and len(returned) >= missing:  # they work from the next round on, at the latest
             return
         earlier = {who: RolecallError(one.why) for who, one in self.progress.excluded.items() if who not in self.clocks}
         where = f"{self.id}: round {self.state.round + 1}"

@@ -14,7 +14,7 @@ from rolecall.architectures.base.building import options
 from rolecall.architectures.base.building.parameters import require_kept_optimizer
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.encoding import EXACT, encode_trained, require_model_codec
-from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_once
+from rolecall.architectures.base.host import is_newcomer, merging, warn_of_lost_state, warn_once
 from rolecall.architectures.base.server.links import PulledModel, ServerLink
 from rolecall.architectures.base.server.links import Push as Push
 from rolecall.architectures.base.tolerance import has_own_hook
@@ -113,6 +113,8 @@ class PushWorker(Worker, LocalTester, ServerLink):
     async def work(self, pulled: PulledModel | None, job: Job) -> Push:
         """Run a job, starting from the server's model if it was sent, and otherwise from the worker's own."""
         params = await self._pull(pulled, job) if job.pull else self.training.local
+        if params is None and job.clock and is_newcomer(self):  # the server has missed a short absence
+            raise rc.errors.RoleLost(self.id, "it has restarted without its model", "none")
         if params is None:
             cure = "Give its first job pull=True, and assign self.training.local in `compute_push`"
             raise rc.Refused(f"{self.id} has no model of its own yet. {cure}.")
