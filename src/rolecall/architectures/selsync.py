@@ -167,18 +167,18 @@ class SelSyncWorker(CatchUpPeer, CooperativeWorker):
             token = DRAW_KEY.set((place,) if place else ())  # all chunks of a rotation have the same batch numbers
             try:
                 result = await self._step(params, round, *await self._next_batch())
-                break
             except Exception as error:
                 if not place:
                     raise
                 skipped[(first + place) % count + 1] = summary_of(error)
                 self.state.turn, self.state.batch = turn + 1, 0
+                continue
             finally:
                 DRAW_KEY.reset(token)
-        for number, why in skipped.items():
             text = "skips chunk %d of %d whenever it fails. Repair its data, or give rotate=False. The error: %s"
-            warn_once(self, number, text, number, count, why)
-        return result
+            for number, why in skipped.items():
+                warn_once(self, number, text, number, count, why)
+            return result
 
     async def _step(self, params: Tensors, round: int, chunk: Dataset, batch: int) -> tuple[Tensors, float | None]:
         """Return the model after one step, and the norm of the gradient; None if the step was discarded."""

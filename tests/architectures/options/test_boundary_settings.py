@@ -94,7 +94,7 @@ def test_errors_say_what_to_change():
     data = [samples(8), samples(9)]
     with pytest.raises(rc.errors.ConfigError, match="Give each layer 1 to 2 clusters"):
         etree.app(nn.Linear(3, 3), data, clusters=(3,))
-    with pytest.raises(rc.errors.ConfigError, match="period_s is inf.*finite"):
+    with pytest.raises(rc.errors.ConfigError, match=r"period_s is inf.*finite"):
         gossip.app(nn.Linear(3, 3), data, period_s=math.inf)
     with pytest.raises(rc.errors.ApplicationFailed, match="Raise batch_size"):
         run(fedavg.app(with_batch_norm, data, batch_size=1))
