@@ -105,33 +105,3 @@ def test_run_warns_if_no_client_has_samples_to_test(caplog):
     train, empty = (ArrayDataset(np.zeros((size, 64), "f"), np.zeros(size, int), 10) for size in (8, 0))
     rc.run_sync(fedavg.app(LogisticRegression, [(train, empty)] * 2, rounds=2), engine="sim")
     assert caplog.text.count("no client has held-out samples") == 1
-
-
-TREES = [(hfl, {"cells": 2}), (etree, {"clusters": (4, 2), "steps": (1, 1)})]
-
-
-@pytest.mark.parametrize(("tree", "shape"), TREES, ids=["hfl", "etree"])
-def test_a_tree_reads_only_the_data_of_clients_that_train(tree, shape):
-    loaded = set()
-
-    def read_plain(index):
-        loaded.add(index)
-        return SITES[1]
-
-    app = tree.app(MODEL, read_plain, clients=40, fraction=0.1, rounds=1, test=TEST, **shape)
-    history = rc.run_sync(app, engine="sim", seed=1)
-    trained = {each.role for each in history.metrics if "trained" in each.values}
-    assert 0 < len(loaded) <= len(trained) + 1 < 20
-
-
-@pytest.mark.parametrize(("tree", "shape"), TREES, ids=["hfl", "etree"])
-def test_a_tree_that_samples_tests_all_held_out_data_once_it_has_met_some(tree, shape):
-    def read_later(index):
-        return SITES[2] if index else SITES[1]
-
-    app = tree.app(MODEL, read_later, clients=40, fraction=0.1, rounds=1, test=TEST, **shape)
-    history = rc.run_sync(app, engine="sim", seed=1)
-    assert history.last("client_loss", "*/coordinator") == pytest.approx(
-        MODEL.evaluate(history.final, HELD_OUT[2]).loss
-    )
-    assert len({each.role for each in history.metrics if "client_loss" in each.values}) == 39 + 1

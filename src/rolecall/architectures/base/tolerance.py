@@ -76,8 +76,6 @@ class Tolerant(rc.Role):
     _warned: frozenset[tuple[rc.RoleId, str]] = frozenset()
     _first_with: Mapping[str, rc.RoleId] = {}
     """The member whose warning has explained each mistake."""
-    _selected: Sequence[rc.RoleId] = ()
-    """The members selected for the last round, if the role selects any."""
     _last_called = 0
     _last_late: frozenset[rc.RoleId] = frozenset()
     _empty_rounds = 0
@@ -280,10 +278,6 @@ class Tolerant(rc.Role):
         """Give the clients what they need to test a round, besides the model; return those that have missed it."""
         return ()
 
-    async def _list_trained(self) -> Sequence[rc.RoleId]:
-        """Return the clients that have been called lately, whose data is therefore loaded."""
-        return self._selected
-
     def _count_model_updates(self, round: int) -> int:
         """Return a number that changes when training has updated the tested model."""
         return round - self._empty_rounds
@@ -438,6 +432,8 @@ class RoundHooks(Tolerant):
     """A role with rounds: calls a hook after each round, which extensions override and chain with `super()`."""
 
     _deferred: DeferredWork | None = None
+    _selected: Sequence[rc.RoleId] = ()
+    """The members selected for the last round, if the role selects any."""
 
     async def after_round(self, round: int, params: Tensors) -> None: ...
 

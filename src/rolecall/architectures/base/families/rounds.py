@@ -120,14 +120,8 @@ def _with_validation(build: Build, role: rc.RoleSpec, share: rc.ElementSpec, *, 
             if known_data(share) is not None:
                 logger.warning("trainer: held-out data is not used for testing; add the extension LocalTester")
             return role
-    is_on_demand = known_data(share) is None
-    if not in_tree:
-        return extend_role(role, OnDemandValidator if is_on_demand else ClientValidator)
-    if (
-        is_on_demand and build.get("fraction") not in (None, 1) and build["coordinator"] is None
-    ):  # a user's may not know its heads
-        role = extend_role(role, OnDemandValidator)
-    return extend_role(role, LeafValidator)
+    flat = OnDemandValidator if known_data(share) is None else ClientValidator
+    return extend_role(role, LeafValidator if in_tree else flat)
 
 
 def clients_test(coordinator: rc.RoleSpec) -> bool:

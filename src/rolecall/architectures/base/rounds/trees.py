@@ -61,7 +61,6 @@ class TreeHead(_TreeParent):
     _assigned: list[rc.RoleId] | None = None  # no state: it is sent again in each round
     _kept_in_moves = ("_assigned",)
     _given_fraction = 1.0
-    _sampled: frozenset[rc.RoleId] = frozenset()
 
     @abstractmethod
     def describe_head(self) -> HeadReport:
@@ -84,16 +83,9 @@ class TreeHead(_TreeParent):
 
     def _sample(self, children: rc.Group[Member], step: int) -> rc.Group[Member]:
         """Return the children that train in a step: a random `fraction` of them, if the head has that option."""
-        if (count := count_share(self._given_fraction, len(children))) < len(children):
-            children = children.only(draw_members(self.rng("select", step), children.ids, count))
-        self._sampled = self._sampled.union(children.ids)
-        return children
-
-    @rc.service(concurrent=True)
-    async def _take_sampled(self) -> list[rc.RoleId]:
-        """Return the children that have been sampled since the last call."""
-        sampled, self._sampled = self._sampled, frozenset()
-        return sorted(sampled)
+        if (count := count_share(self._given_fraction, len(children))) == len(children):
+            return children
+        return children.only(draw_members(self.rng("select", step), children.ids, count))
 
     def _expect_children(self, state: Any, needed: int) -> int:
         """Return the updates of a step without failures; `state.expected` keeps that of the head's own children.
@@ -145,12 +137,6 @@ class TreeKeeper(_TreeParent):
         if not accepted.failures and not changed:
             self._whole_tree = members
         self._log_adoptions(accepted, reports, round)
-
-    async def _list_trained(self) -> Sequence[rc.RoleId]:
-        """Return the leaves that heads have sampled since the last call; all, if the heads do not tell."""
-        replies = await self._reach_heads(self.tree_heads).call(TreeHead._take_sampled)  # pyright: ignore[reportPrivateUsage]
-        leaves = self.tree_leaves
-        return [who for sampled in replies.values() for who in sampled if who in leaves] or leaves.ids
 
     def _reach_heads(self, heads: Iterable[rc.RoleId]) -> rc.Group[TreeHead]:
         return regroup(self.callable_heads, heads).within(quorum=0, deadline_s=self.head_deadline_s)

@@ -278,9 +278,8 @@ class OnDemandValidator(ClientValidator):
 
     async def select_testers(self) -> rc.Group[LocalTester]:
         first = () if self._holds_out else self.testers.ids[:1]
-        trained = await self._list_trained()
         # One that has just missed the deadline might take another.
-        await self._ask_who_holds_out(who for who in (*first, *trained) if who not in self._last_late)
+        await self._ask_who_holds_out(who for who in (*first, *self._selected) if who not in self._last_late)
         self._asks_all = self._asks_all or any(self._holds_out.values())
         return await super().select_testers() if self._asks_all else self.testers.only(())
 
