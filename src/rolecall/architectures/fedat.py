@@ -169,7 +169,7 @@ class FedATServer(MergingServer, takes="rounds quorum deadline_s tiers fraction"
     def count_combined(self, workers: int) -> int:
         return count_share(self.fraction, max(1, workers // self.tiers))
 
-    def _has_long_rounds(self) -> bool:
+    def _admits_within_rounds(self) -> bool:
         return self.fraction < 1
 
     def _is_active(self, tier: Tier) -> bool:

@@ -47,7 +47,7 @@ class Option(msgspec.Struct, frozen=True):
             advice = self.hint or f"Give {self.describe_range()}"
             if self.choices:
                 advice += f".{nearest(str(each), map(str, self.choices))}"
-            elif isinstance(each, Real) and math.isinf(each):
+            elif each == math.inf and self.maximum is None and self.below is None:
                 advice += ". It must be finite"
             require(who, name, each, False, advice)
 

@@ -182,3 +182,20 @@ def test_a_hermes_worker_that_restarts_unnoticed_counts_as_lost_and_pulls_again(
     history = run(hermes, disturb, "sensor*0.05", rounds=5, fraction=0.1, quorum=0.9)
     assert any("without its model" in each.values.get("why", "") for each in history.metrics)
     assert count_by_round(history, "pushed")[5] > CLIENTS / 2
+
+
+@pytest.mark.parametrize("concurrency", [CLIENTS - 1, CLIENTS])
+def test_a_worker_that_is_lost_again_in_the_round_of_its_return_still_counts_for_the_quorum(concurrency):
+    async def disturb(sim):
+        await wait_for_push(sim, 1)
+        job_s = sim.time_s
+        for pause in 0.1, 1.1, 1.1:
+            await anyio.sleep(pause * job_s)
+            for number in 1, 2, 3, 4:
+                sim.now(Crash(f"client{number}", 0.05, "kept", "reset"))
+                await anyio.sleep(0.2)
+
+    devices = [*["sensor*0.003"] * (CLIENTS - 1), "sensor*0.03"]
+    history = run(fedbuff, disturb, devices, rounds=2, quorum=0.8, concurrency=concurrency)
+    assert count_by_round(history, "left_out")[1] >= 4
+    assert count_by_round(history, "pushed")[2] > CLIENTS / 2

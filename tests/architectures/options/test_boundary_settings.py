@@ -9,7 +9,7 @@ import pytest
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import cosgd, dpsgd, etree, fedavg, gossip, gossip_pga, selsync
+from rolecall.architectures import cosgd, dpsgd, etree, fedavg, gossip, gossip_pga, hermes, selsync
 from rolecall.learn import ArrayDataset, Objective, TorchModel
 
 
@@ -61,8 +61,8 @@ def test_selsync_still_fails_if_the_cause_is_not_a_chunk():
 @pytest.mark.parametrize("builder", [fedavg, dpsgd])
 def test_builder_names_empty_datasets(caplog, builder):
     builder.app(nn.Linear(3, 3), [samples(n) for n in (5, 0, 6, 0)], test={"a": samples(5), "b": samples(0)})
-    assert "data: 2 of 4 datasets have no samples, such as the one at index 1" in caplog.text
-    assert "test: the dataset 'b' has no samples" in caplog.text
+    assert "data: 2 of 4 datasets have no samples, such as that of client 2" in caplog.text
+    assert "test: b has no samples" in caplog.text
 
 
 def test_adaptive_period_of_gossip_pga_fits_in_a_checkpoint(tmp_path):
@@ -98,3 +98,8 @@ def test_errors_say_what_to_change():
         gossip.app(nn.Linear(3, 3), data, period_s=math.inf)
     with pytest.raises(rc.errors.ApplicationFailed, match="Raise batch_size"):
         run(fedavg.app(with_batch_norm, data, batch_size=1))
+
+
+def test_hermes_warns_once_of_empty_data_and_does_not_take_validation_for_test(caplog):
+    hermes.app(nn.Linear(3, 3), [samples(8), samples(0)], test=samples(5), validation=samples(0))
+    assert caplog.text.count("no samples") == 1

@@ -10,7 +10,7 @@ from msgspec import structs
 import rolecall as rc
 from rolecall.architectures import etree, fedavg, gossip, hfl
 from rolecall.architectures.base import GradientTrainer, Learner, LocalTester, Trainer
-from rolecall.learn import ArrayDataset, LogisticRegression, Score, Update
+from rolecall.learn import ArrayDataset, EarlyStopping, LogisticRegression, Score, Update
 from tests.architectures import families
 
 from .test_builder_options import BUILDERS, DATA, MODEL, PEERS, TEST, samples
@@ -105,3 +105,17 @@ def test_run_warns_if_no_client_has_samples_to_test(caplog):
     train, empty = (ArrayDataset(np.zeros((size, 64), "f"), np.zeros(size, int), 10) for size in (8, 0))
     rc.run_sync(fedavg.app(LogisticRegression, [(train, empty)] * 2, rounds=2), engine="sim")
     assert caplog.text.count("no client has held-out samples") == 1
+
+
+@pytest.mark.parametrize(
+    "named",
+    [{"early_stopping": EarlyStopping(2, metric="client_loss")}, {"main_metric": "min client_loss"}],
+    ids=["early_stopping", "main_metric"],
+)
+def test_a_named_client_metric_is_tested_before_its_clients_have_trained(named):
+    def read_rare(index):
+        return SITES[2] if index == 29 else SITES[1]
+
+    app = fedavg.app(MODEL, read_rare, clients=40, fraction=0.05, rounds=3, test=TEST, **named)
+    history = rc.run_sync(app, engine="sim", seed=1)
+    assert [round for round, _ in history.curve("client_loss")] == [1, 2, 3]

@@ -71,14 +71,8 @@ def align_data(data: Any, test: Any, *, is_personal: bool = False) -> tuple[Any,
         return data, test
     given = name_test_sets(test)
     tested = {name: dataset_of(each) for name, each in given.items() if not isinstance(each, str)}
-    for name in (name for name, each in tested.items() if not len(each)):
-        which = f"the dataset {name!r}" if name else "the dataset"
-        logger.warning("test: %s has no samples, so its first test will fail. Fill it, or remove it.", which)
     if isinstance(data, Sequence):
         sites, tested = _align([dataset_of(site) for site in data], tested, is_personal)
-        if empty := [index for index, site in enumerate(sites) if not len(site)]:
-            text = "data: %d of %d datasets have no samples, such as the one at index %d. %s."
-            logger.warning(text, len(empty), len(sites), empty[0], "Remove them, since their clients cannot train")
         _warn_of_other_columns([*sites, *tested.values()])
         data = data if all(map(operator.is_, sites, data)) else sites
     elif callable(data):

@@ -148,6 +148,11 @@ def client_data(data: AnyData, partition: Partition, clients: int | None) -> tup
             raise ConfigError("data", f"found {len(parts)} datasets for {clients} clients", hint=hint)
         if not parts:
             raise ConfigError("data", "there is no dataset", hint="Give one for each client")
+        if empty := [number for number, part in enumerate(parts, 1) if not len(part)]:
+            text = (
+                "data: %d of %d datasets have no samples, such as that of client %d, which cannot train. Remove them."
+            )
+            logger.warning(text, len(empty), len(parts), empty[0])
         return rc.ElementSpec(factory=dataset_of, options={"given": {"$cycle": parts}}), len(parts)
     count = 10 if clients is None else clients
     if isinstance(data, SiteTable):
@@ -206,6 +211,8 @@ def test_element(data: AnyData, test: AnyTest | None) -> rc.ElementSpec | None:
     if isinstance(data, SiteTable):
         return table_test_element(data, test)
     named = {name: each if isinstance(each, str) else dataset_of(each) for name, each in name_test_sets(test).items()}
+    for name in (name for name, each in named.items() if not len(each)):
+        logger.warning("test: %s has no samples, so the first test will fail. Remove it.", name or "the dataset")
     if "" in named:
         return rc.ElementSpec(factory=test_set, options={"dataset": named[""]})
     return rc.ElementSpec(factory=make_test_sets, options={"names": list(named), "datasets": list(named.values())})

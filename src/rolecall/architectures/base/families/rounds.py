@@ -120,7 +120,9 @@ def _with_validation(build: Build, role: rc.RoleSpec, share: rc.ElementSpec, *, 
             if known_data(share) is not None:
                 logger.warning("trainer: held-out data is not used for testing; add the extension LocalTester")
             return role
-    flat = OnDemandValidator if known_data(share) is None else ClientValidator
+    named = f"{build['main_metric']} {getattr(build['early_stopping'], 'metric', None)}"
+    is_needed = "client_" in named or "pooled_" in named  # from the first test on, whoever has trained
+    flat = OnDemandValidator if known_data(share) is None and not is_needed else ClientValidator
     return extend_role(role, LeafValidator if in_tree else flat)
 
 

@@ -47,8 +47,9 @@ class SamplingServer(ParameterServer):
     def _limit_busy_workers(self) -> int | None:
         return None if self._given_fraction == 1 else count_share(self._given_fraction, len(self.clocks))
 
-    def _has_long_rounds(self) -> bool:
-        return self._limit_busy_workers() is not None
+    def _admits_within_rounds(self) -> bool:
+        limit = self._limit_busy_workers()
+        return limit is not None and limit < len(self.progress.clocks)
 
     def count_combined(self, workers: int) -> int:
         """Return how many updates the smallest step combines if there are this many workers, and none fails."""

@@ -167,8 +167,8 @@ class BarrierServer(GradientServer, SamplingServer):
     def _selects_for_steps(self) -> bool:
         return self._given_fraction < 1 and self._has_barrier()
 
-    def _has_long_rounds(self) -> bool:
-        return not self._has_barrier() and super()._has_long_rounds()
+    def _admits_within_rounds(self) -> bool:
+        return not self._has_barrier() and super()._admits_within_rounds()
 
     def scale_lr(self, gradients: int) -> float:
         return 1.0 if self._selects_for_steps() else super().scale_lr(gradients)

@@ -78,7 +78,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     A worker that is lost, raises an error, misses the deadline or pushes values that are not finite is excluded: it
     leaves `clocks`, so nobody waits for it. It is retried in the next round, then after 2, 4, 8... rounds. That
     sequence begins again if it is lost while idle, and its first loss after a successful job is not counted. A server
-    that keeps only some of its workers busy has long rounds, and so admits such a worker as soon as it returns.
+    that samples its workers without a barrier admits a lost one as soon as it returns, unless that job is lost too.
 
     A fractional `quorum` counts all workers seen so far; those that have returned count as present. With 0, a round
     ends when no worker is left, and all are tried again in the next.
@@ -206,8 +206,9 @@ class ParameterServer(RoundCoordinator, ServerLink):
             raise ConfigError("transforms", f"{self.id} does not declare what its workers push", hint=hint)
         self.clocks = Clocks(self.progress.clocks)
         self._members: tuple[rc.RoleId, ...] = ()
-        self._present = frozenset[rc.RoleId]()
-        self._awaited = set[rc.RoleId]()  # the excluded workers that are tried again once they have returned
+        self._member_set = frozenset[rc.RoleId]()
+        self._merely_lost = set[rc.RoleId]()  # excluded, but counted as present once they have returned
+        self._retried_early, self._lost_in_retry = set[rc.RoleId](), set[rc.RoleId]()  # within this round
         self._busy_limits = {}
         waiting = [(who, each) for who, each in self.progress.excluded.items() if each.until > self.state.round + 2]
         for worker, exclusion in waiting[:WARNINGS]:  # the user may have repaired it before resuming
@@ -222,7 +223,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
             await self._start_workers()
             await self._receive_next()
             self._exclude_departed()
-            if self._measured and self._has_long_rounds():  # a round whose jobs are all lost must miss its quorum
+            if self._measured and self._admits_within_rounds():  # a round whose jobs are all lost must miss its quorum
                 self._admit_returned()
             if is_deserted := not self.clocks:
                 await self._readmit_workers()  # hooks may rely on there being a worker
@@ -256,6 +257,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
         self.jobs_done = 0
         self._failures = 0
         self._measured: list[tuple[rc.RoleId, Update]] = []
+        self._retried_early.clear()
+        self._lost_in_retry.clear()
         self._exclude_departed()
         self._admit_workers()
         if self.trainers and len(self.clocks) < self._count_needed():  # a run that has missed its quorum is resumed
@@ -385,15 +388,16 @@ class ParameterServer(RoundCoordinator, ServerLink):
             is_due = worker not in excluded or excluded[worker].until <= self.state.round + 1
             if is_due and worker not in self.clocks:
                 self.clocks.admit(worker, slowest)
-        self._awaited = {who for who, each in excluded.items() if not each.failures and who not in self.clocks}
+        self._merely_lost = {who for who, each in excluded.items() if not each.failures and who not in self.clocks}
 
-    def _has_long_rounds(self) -> bool:
-        """Return whether most workers idle at any time, and nothing depends on their number within a round."""
+    def _admits_within_rounds(self) -> bool:
+        """Return whether returned workers are admitted at once; with few busy, a round takes many jobs' time."""
         return False
 
     def _admit_returned(self) -> None:
-        for worker in sorted(self._awaited & self._present):
-            self._awaited.remove(worker)
+        for worker in sorted((self._merely_lost & self._member_set) - self._lost_in_retry):
+            self._merely_lost.remove(worker)
+            self._retried_early.add(worker)
             if worker not in self.clocks:
                 self.clocks.admit(worker, self.clocks.slowest)
 
@@ -408,8 +412,8 @@ class ParameterServer(RoundCoordinator, ServerLink):
     def _exclude_departed(self) -> None:
         """Exclude the idle workers that have left; the job of a busy one fails by itself."""
         if (members := self.trainers.ids) is not self._members:
-            self._members, self._present = members, frozenset(members)
-            for worker in [worker for worker in self.clocks.idle if worker not in self._present]:
+            self._members, self._member_set = members, frozenset(members)
+            for worker in [worker for worker in self.clocks.idle if worker not in self._member_set]:
                 self._exclude(worker, _departure_of(worker), has_worked=False)
 
     def _exclude(self, worker: rc.RoleId, error: Exception, *, has_worked: bool = True) -> None:
@@ -417,11 +421,14 @@ class ParameterServer(RoundCoordinator, ServerLink):
         failures = 1 if before is None else before.failures + 1
         if isinstance(error, RoleLost) and (before is None or not has_worked):
             failures = 0  # only repeated losses during jobs suggest that the jobs are the cause
+        elif isinstance(error, RoleLost) and worker in self._retried_early:
+            failures = 0  # an early retry must not cost the quorum
+            self._lost_in_retry.add(worker)
         until = round + 2 ** max(0, failures - 1)
         self.progress.excluded[worker] = Exclusion(summarize_for_others(error), failures, until)
         self.clocks.remove(worker)
         if not failures:
-            self._awaited.add(worker)
+            self._merely_lost.add(worker)
         self._failures += 1
         self.leave_out({worker: error}, round)
         self.on_exclude(worker)
@@ -433,7 +440,7 @@ class ParameterServer(RoundCoordinator, ServerLink):
     def _require_quorum(self, latest: dict[rc.RoleId, Exception] | None = None) -> None:
         if (missing := (needed := self._count_needed()) - len(self.clocks)) <= 0:
             return
-        returned = self._awaited.intersection(self.trainers.ids).difference(latest or ())
+        returned = self._merely_lost.intersection(self.trainers.ids).difference(latest or ())
         is_empty_round = self.jobs_done and not (self.clocks or self._measured)
         if not is_empty_round and len(returned) >= missing:  # they work from the next round on, at the latest
             return

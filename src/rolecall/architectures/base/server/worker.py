@@ -113,9 +113,10 @@ class PushWorker(Worker, LocalTester, ServerLink):
     async def work(self, pulled: PulledModel | None, job: Job) -> Push:
         """Run a job, starting from the server's model if it was sent, and otherwise from the worker's own."""
         params = await self._pull(pulled, job) if job.pull else self.training.local
-        if params is None and job.clock and is_newcomer(self):  # the server has missed a short absence
-            raise rc.errors.RoleLost(self.id, "it has restarted without its model", "none")
         if params is None:
+            if job.clock and is_newcomer(self):  # the server may have missed a short absence
+                why = "it has restarted or joined without its model, and its job has pull=False"
+                raise rc.errors.RoleLost(self.id, why, "none")
             cure = "Give its first job pull=True, and assign self.training.local in `compute_push`"
             raise rc.Refused(f"{self.id} has no model of its own yet. {cure}.")
         if job.pull:
