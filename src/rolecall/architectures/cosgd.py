@@ -248,10 +248,10 @@ def _add_auxiliary(build: Build, app: rc.App, nodes: str, variable: rc.RoleSpec)
 
 def _find_unreachable(linked: list[list[int]]) -> set[int]:
     """Return the nodes to which the first has no path, given the neighbours of each."""
-    left, reached = set(range(1, len(linked))), {0}
-    while reached := left.intersection(other for each in reached for other in linked[each]):
-        left -= reached
-    return left
+    import networkx  # slow to import, and most runs give no matrix
+
+    graph = networkx.from_dict_of_lists(dict(enumerate(linked)))
+    return set(graph) - networkx.node_connected_component(graph, 0)
 
 
 def _read_matrix(weights: npt.ArrayLike, workers: int, auxiliary: int) -> list[list[float]]:

@@ -121,8 +121,9 @@ def _with_validation(build: Build, role: rc.RoleSpec, share: rc.ElementSpec, *, 
                 logger.warning("trainer: held-out data is not used for testing; add the extension LocalTester")
             return role
     named = f"{build['main_metric']} {getattr(build['early_stopping'], 'metric', None)}"
-    is_needed = "client_" in named or "pooled_" in named  # from the first test on, whoever has trained
-    flat = OnDemandValidator if known_data(share) is None and not is_needed else ClientValidator
+    # The first test must log such a metric, even if no client with held-out data has trained yet.
+    needs_client_metric = "client_" in named or "pooled_" in named
+    flat = OnDemandValidator if known_data(share) is None and not needs_client_metric else ClientValidator
     return extend_role(role, LeafValidator if in_tree else flat)
 
 
