@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from rolecall.app.conversion import dump, read
@@ -66,6 +67,13 @@ def detached(directory: Path, app: Path, *arguments: str) -> dict[str, Any]:
     return dict(told)
 
 
+def kill(run: dict[str, Any]) -> None:
+    """Kill a detached run and wait for it: until the signal takes effect, the next test would find it."""
+    process = psutil.Process(run["pid"])
+    process.kill()
+    process.wait(timeout=20)
+
+
 @pytest.fixture(scope="module")
 def state(tmp_path_factory: pytest.TempPathFactory, reaping: None) -> Iterator[Path]:
     """Use a directory of this module's own for records of what runs."""
@@ -87,8 +95,8 @@ def adding(state: Path) -> Iterator[dict[str, Any]]:
     """Return what is known of a run that goes on, with an adder on each of two nodes."""
     run = detached(state, application(state))
     yield run
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(run["pid"], signal.SIGKILL)
+    with contextlib.suppress(psutil.NoSuchProcess):
+        kill(run)
 
 
 # ------------------------------------------------------------------------------------------ what there is
@@ -248,7 +256,7 @@ def test_all_of_a_node_is_offloaded_to_one_that_is_started_for_it(rolecall: Role
         refused = rolecall("offload", "n1/adder", "--into", "containers", *chosen)
         assert "node 'containers': there is no such node" in refused.err
     finally:
-        os.kill(run["pid"], signal.SIGKILL)
+        kill(run)
 
 
 @pytest.mark.parametrize(
@@ -342,7 +350,7 @@ def test_a_run_that_cannot_be_controlled_is_detached_too(state: Path, monkeypatc
         run = detached(state, application(state, "Endless", name=engine), "--engine", engine)
         assert run["id"] is None
         assert (Path(run["run_dir"]) / "output.txt").exists()
-        os.kill(run["pid"], signal.SIGKILL)
+        kill(run)
 
 
 @pytest.mark.integration
@@ -485,7 +493,7 @@ def test_a_large_run_is_found_and_its_dormant_nodes_stay_closed(
         assert shown.of("dormant")[0]["nodes"] == 70_000
         assert Path(run["run_dir"], "app.yaml").stat().st_size < 2_000
     finally:
-        os.kill(run["pid"], signal.SIGKILL)
+        kill(run)
 
 
 @pytest.mark.integration
