@@ -734,6 +734,13 @@ class TestMistakes:
         with pytest.raises(CallerError, match="the dataset is empty"):
             model.fit(model.parameters(), blobs(0))
 
+    @pytest.mark.parametrize("steps", [None, 2, range(2, 4)], ids=["epochs", "steps", "numbered steps"])
+    @pytest.mark.parametrize("train", [None, lambda module, loader, context: None], ids=["built in", "own loop"])
+    def test_no_samples_in_any_kind_of_training(self, train, steps):
+        model = TorchModel(plain, train=train)
+        with pytest.raises(CallerError, match="the dataset is empty"):
+            model.train(model.parameters(), blobs(0), steps=steps)
+
     @pytest.mark.parametrize(
         ("options", "message"),
         [

@@ -573,6 +573,7 @@ class TorchModel:
         from rolecall.learn.pytorch.loaders import make_loader, warn_of_other_epochs
         from rolecall.learn.pytorch.opacus_noise import warn_of_repeated_samples
 
+        self.check(data)  # the batches are chosen before `lend` checks it
         first = steps.start if isinstance(steps, range) else 0
         batches = self._batching.epochs(data, self._number_batches(steps), context.batch_size, seed)
         stream = self._batching.stream(data, seed, first)
