@@ -102,7 +102,12 @@ class _Attack(Transform):
 
     def on_client(self, change: Tensors, context: TransformContext) -> Tensors:
         is_chosen = any(is_same_client(chosen, context.client or "") for chosen in self.clients)
-        return change * (self.sign * self.factor) if is_chosen else change
+        if not is_chosen:
+            return change
+        scaled = change * (self.sign * self.factor)
+        if context.is_gradient and self.sign * self.factor < 0:  # -0.0 marks the gradient of an unused parameter
+            return Tensors.reduce([change, scaled], lambda rows: np.where(rows[0] == 0, rows[0], rows[1]))
+        return scaled
 
 
 class SignFlip(_Attack):

@@ -11,7 +11,7 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.combined_optimizer import make_combined
 from rolecall.learn.pytorch.frozen_weights import compute_checksums
-from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed
+from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed, undo_freezing
 from rolecall.learn.pytorch.schedules import ResumedSchedule
 
 _SCHEDULE_BY_ROUND: Final = "Give TorchModel optimizer=, and the builder a function of the round as lr="
@@ -56,6 +56,10 @@ class Optimization:
         vars(module)["configure_optimizers"] = self._configure
 
     def _configure(self) -> Any:
+        with undo_freezing():
+            return self._make_optimizers()
+
+    def _make_optimizers(self) -> Any:
         """Make the optimizers, and find out whether their schedule is as long as the `Trainer`'s one round."""
         if self._replacement is not None:
             make: Any = self._replacement

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
 from typing import Any, cast
@@ -42,6 +42,7 @@ class Minimization:
         received: the values that `net` has loaded.
         start: the values that the training began with, if that was in an earlier call.
         stream: where the objectives draw from.
+        is_own_loop: the user's code trains, so that a frozen parameter that is sent or personal counts as trained.
     """
 
     def __init__(
@@ -56,6 +57,8 @@ class Minimization:
         samples: int,
         start: Tensors | None = None,
         stream: DrawStream | None = None,
+        *,
+        is_own_loop: bool = False,
     ) -> None:
         self._objectives = objectives
         self._proximal = ProximalTerm()
@@ -77,7 +80,11 @@ class Minimization:
         """Whether anything is known to be added to the loss, directly or as its gradient."""
         self.may_move_unused = self.adds_terms and (bool(objectives) or start is not None)
         """Whether a term may act on a parameter that this training has not stepped, as that of `mu` alone does not."""
-        shared = {name: value.detach() for name, value in name_parameters(net).items() if name in entries.shared}
+        parameters = name_parameters(net)
+        self._trainable = [each for each in parameters.values() if each.requires_grad]
+        frozen = {name for name, each in parameters.items() if not each.requires_grad} if objectives else set[str]()
+        self._untrainable = frozen - entries.changing if is_own_loop else frozen
+        shared = {name: value.detach() for name, value in parameters.items() if name in entries.shared}
         if start is not None:
             received, values = start, copy_values(start)
             shared = {name: values[name].to(value) for name, value in shared.items()}
@@ -123,6 +130,26 @@ class Minimization:
             for layer in training:
                 layer.training = layer not in self.evaluating
         follow_frozen_layers(self._net)
+
+    @contextmanager
+    def undo_freezing(self) -> Iterator[None]:
+        """Unfreeze what `on_start` has frozen while an optimizer is made, since that may leave out frozen parameters.
+
+        An optimizer's state is kept by position, so it needs the same parameters in each round.
+        """
+        frozen = [each for each in self._trainable if not each.requires_grad]
+        for parameter in frozen:
+            parameter.requires_grad_(True)
+        yield
+        for parameter in frozen:
+            parameter.requires_grad_(False)
+
+    def require_trainable(self, stepped: Mapping[str, nn.Parameter]) -> None:
+        """Raise `CallerError` for a gradient of a parameter that servers, transforms and optimizers take for frozen."""
+        if found := [name for name in self._untrainable.intersection(stepped) if stepped[name].grad is not None]:
+            problem = f"{min(found)!r} has a gradient, but was frozen in the given module or by exchange="
+            cure = "Give it with requires_grad=True, and let an objective freeze it in on_start until it should train"
+            raise CallerError(f"{type(self._net).__name__}: {problem}. {cure}.")
 
     def finish(self) -> None:
         """Call `on_end`, and remove the hooks added since `start`: their reference cycles would keep the module."""

@@ -475,7 +475,8 @@ class TorchModel:
         metrics = self._batching.select_training_metrics(metrics, self._loss, data) if metrics else metrics
         with lend() as (lent, steering), explain_failure(lent.module):
             module, parameters = lent.module, lent.list_parameters()
-            optimizer = self._optimizer(parameters.copy(), lr)
+            with steering.undo_freezing():
+                optimizer = self._optimizer(parameters.copy(), lr)
             steering.warn_of_optimizer(optimizer)
             resumed = Resumed(optimizer, memory) if keep_optimizer else None
             with pool_channels_last(self._channels_last):
@@ -548,7 +549,17 @@ class TorchModel:
                 start = objective.received if isinstance(objective, ObjectiveCall) else None
                 stream = self._batching.stream_for_objectives(objectives, context.seed)
                 minimization = Minimization(
-                    objectives, mu, module, template, entries, params, context, len(data), start, stream
+                    objectives,
+                    mu,
+                    module,
+                    template,
+                    entries,
+                    params,
+                    context,
+                    len(data),
+                    start,
+                    stream,
+                    is_own_loop=is_own,
                 )
                 minimization.start(keeps_modes=is_lightning_module(module))
             yield lent, Steering(module, minimization, control)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property, partial
 from types import FrameType
@@ -302,6 +302,10 @@ class Steering:
         """Return whether an optimizer has made a step for a parameter."""
         return name in self._made
 
+    def undo_freezing(self) -> AbstractContextManager[None]:
+        """Return the context in which to make an optimizer; see `Minimization.undo_freezing`."""
+        return nullcontext() if self.minimization is None else self.minimization.undo_freezing()
+
     def finish(self) -> None:
         """Tell the objectives that training has ended."""
         if self.minimization is not None:
@@ -320,6 +324,8 @@ class Steering:
                 stepped[name] = parameter
         if all(parameter.grad is None for parameter in stepped.values()):
             return
+        if self.minimization is not None:
+            self.minimization.require_trainable(stepped)
         for name in stepped.keys() - counted if counted else stepped:
             self._made[name] += 1
         if self.changes_gradients:
@@ -545,6 +551,11 @@ def _zeros_to_sum(like: torch.Tensor) -> torch.Tensor:
 
 
 _STEERING: ContextVar[Steering | None] = ContextVar("steering", default=None)
+
+
+def undo_freezing() -> AbstractContextManager[None]:
+    """Return `Steering.undo_freezing` of the training that this thread runs in `of_any_optimizer`, if any."""
+    return nullcontext() if (steering := _STEERING.get()) is None else steering.undo_freezing()
 
 
 def _before_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:

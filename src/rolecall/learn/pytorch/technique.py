@@ -55,12 +55,15 @@ class Technique(NamedTuple):
         half = _PRECISIONS[self.autocast]
         return tree_map_only(torch.Tensor, lambda value: value.float() if value.dtype == half else value, found)
 
-    def casting(self, module: nn.Module) -> AbstractContextManager[Any]:
-        """Return the context in which the module computes with mixed precision, if it does."""
+    def casting(self, module: nn.Module, *, cache: bool | None = None) -> AbstractContextManager[Any]:
+        """Return the context in which the module computes with mixed precision, if it does.
+
+        With `cache=False`, weights are converted for each use, as code needs that changes them between two passes.
+        """
         if self.autocast is None:
             return nullcontext()
         device = next((parameter.device.type for parameter in module.parameters()), "cpu")
-        return torch.autocast(device, _PRECISIONS[self.autocast])
+        return torch.autocast(device, _PRECISIONS[self.autocast], cache_enabled=cache)
 
     def clip(self, parameters: Iterable[torch.Tensor]) -> None:
         """Scale the gradients down together, where their norm is larger than `clip_norm`."""

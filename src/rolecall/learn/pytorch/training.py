@@ -336,7 +336,7 @@ def _backward_part(
         weight = loss.weigh(value, outputs, targets, len(batch)) if is_part and not loss.is_sum else 1
         total, factor = value, weight
         if minimization is not None:
-            with technique.casting(module):
+            with technique.casting(module, cache=False):
                 given, wanted = technique.repairs.apply(read_unchanged()), reader.narrow(targets)
                 minimization.context._ignored_label = loss.ignored_label  # pyright: ignore[reportPrivateUsage]
                 total = minimization.add_penalties(value, given, outputs, wanted, share if loss.is_sum else 1.0)

@@ -1,0 +1,163 @@
+"""Objectives that freeze layers or run the module themselves, and attacks on gradients, against plain torch."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy, mse_loss
+
+import rolecall as rc
+from rolecall.architectures import allreduce, dpsgd, fedavg, fedsgd, ps
+from rolecall.learn import ArrayDataset, Objective, Scale, SignFlip, TorchModel
+
+X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
+Y = X.argmax(1)
+DATA = ArrayDataset(X.numpy(), Y.numpy())
+
+
+def make_layers(width=4):
+    return nn.Sequential(*(nn.Linear(*shape, bias=False) for shape in [(4, 4), (4, width), (width, 4)]))
+
+
+def run(builder, model, clients=1, **options):
+    return rc.run_sync(builder.app(model, [DATA] * clients, test=DATA, **options), engine="sim", seed=1).final.torch()
+
+
+def step(net, optimizer):
+    optimizer.zero_grad()
+    cross_entropy(net(X), Y).backward()
+    optimizer.step()
+
+
+def assert_equal_weights(found, net):
+    torch.testing.assert_close(found, {name: net.state_dict()[name] for name in found})
+
+
+class Alternate(Objective):
+    def on_start(self, net, context):
+        [*net.parameters()][1 + context.round % 2].requires_grad_(False)
+
+
+def alternate_in_torch(net):
+    net = copy.deepcopy(net)
+    optimizer = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
+    for round in range(1, 5):
+        for at in (1, 2):
+            net[at].requires_grad_(at != 1 + round % 2)
+        for _ in range(3):
+            step(net, optimizer)
+    return net
+
+
+def of_trainable(parameters, lr, momentum=0.9):
+    return torch.optim.SGD([each for each in parameters if each.requires_grad], lr, momentum)
+
+
+ALTERNATING = {"rounds": 4, "epochs": 3, "lr": 0.1, "keep_optimizer": True, "objective": Alternate()}
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", of_trainable])
+@pytest.mark.parametrize(("builder", "clients", "width"), [(fedavg, 1, 4), (fedavg, 1, 2), (dpsgd, 3, 4)])
+def test_each_layer_keeps_its_momentum_while_another_is_frozen(builder, clients, width, optimizer):
+    net = make_layers(width)
+    net[0].requires_grad_(False)
+    found = run(builder, TorchModel(net, optimizer=optimizer, momentum=0.9), clients, **ALTERNATING)
+    assert_equal_weights(found, alternate_in_torch(net))
+
+
+@pytest.mark.parametrize("options", [{}, {"optimizer": "sgd", "momentum": 0.9}], ids=["its own", "replaced"])
+def test_so_does_each_layer_of_a_lightning_module(options):
+    lightning = pytest.importorskip("pytorch_lightning")
+
+    class Lit(lightning.LightningModule):
+        def __init__(self, layers):
+            super().__init__()
+            self.layers = layers
+
+        def forward(self, x):
+            return self.layers(x)
+
+        def training_step(self, batch, index):
+            return cross_entropy(self(batch[0]), batch[1])
+
+        def configure_optimizers(self):
+            return of_trainable(self.parameters(), 0.1)
+
+    net = make_layers()
+    assert_equal_weights(run(fedavg, TorchModel(Lit(net), **options), **ALTERNATING), Lit(alternate_in_torch(net)))
+
+
+def test_a_layer_trains_from_the_step_at_which_an_objective_unfreezes_it_again():
+    class HeadFirst(Objective):
+        def on_start(self, net, context):
+            net[0].requires_grad_(False)
+
+        def penalty(self, net, inputs, outputs, context):
+            net[0].requires_grad_(context.step >= 1)  # for the next forward pass
+
+    net = make_layers()
+    found = run(fedavg, net, rounds=1, epochs=6, lr=0.5, objective=HeadFirst())
+    optimizer = torch.optim.SGD(net.parameters(), 0.5)
+    for at in range(6):
+        net[0].requires_grad_(at >= 2)
+        step(net, optimizer)
+    assert_equal_weights(found, net)
+
+
+class FromRoundTwo(Objective):
+    def on_start(self, net, context):
+        net[0].requires_grad_(context.round > 1)
+
+
+@pytest.mark.parametrize("exchange", [None, "*"])
+@pytest.mark.parametrize("builder", [fedavg, fedsgd, allreduce, ps])
+def test_a_layer_that_was_given_frozen_is_not_unfrozen_and_the_advice_works(builder, exchange):
+    net, options = make_layers(), {"rounds": 3, "lr": 0.5, "objective": FromRoundTwo()}
+    net[0].requires_grad_(False)
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"'0.weight' has a gradient.*freeze it in on_start"):
+        run(builder, TorchModel(net, exchange=exchange), 2, **options)
+    found = run(builder, TorchModel(net.requires_grad_(True), exchange=exchange), 2, **options)
+    optimizer = torch.optim.SGD(net.parameters(), 0.5)
+    for round in (1, 2, 3):
+        net[0].requires_grad_(round > 1)
+        step(net, optimizer)
+    assert_equal_weights(found, net)
+
+
+def test_a_penalty_under_autocast_sees_the_weights_that_it_has_changed():
+    def cast():
+        return torch.autocast("cpu", torch.bfloat16)
+
+    def compare_with_halved(net):
+        with cast():
+            whole = net(X).float()
+        net[0].weight.data.mul_(0.5)
+        with cast(), torch.no_grad():
+            halved = net(X).float()
+        net[0].weight.data.mul_(2)
+        return 10 * mse_loss(whole, halved)
+
+    class Consistency(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            return compare_with_halved(net)
+
+    net = make_layers()
+    found = run(fedavg, TorchModel(net, autocast="bfloat16"), rounds=1, lr=1.0, objective=Consistency())
+    with cast():
+        outputs = net(X).float()
+    (cross_entropy(outputs, Y) + compare_with_halved(net)).backward()
+    gradient = net[0].weight.grad
+    assert (net[0].weight - found["0.weight"] - gradient).norm() < 0.01 * gradient.norm()  # bfloat16 has 8 bits
+
+
+@pytest.mark.parametrize("attack", [SignFlip([1], 2), Scale([1], -2)])
+@pytest.mark.parametrize("builder", [fedsgd, allreduce, ps])
+def test_an_attack_does_not_make_an_unused_parameter_decay(builder, attack):
+    net = nn.Linear(4, 4)
+    net.unused = nn.Parameter(torch.ones(3))
+    found = run(builder, TorchModel(net, weight_decay=0.1), 3, rounds=3, lr=0.5, transforms=[attack])
+    torch.testing.assert_close(found["weight"], net.weight * 0.95**3)  # the gradients cancel
+    assert found["unused"].equal(net.unused)
