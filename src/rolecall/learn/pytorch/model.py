@@ -523,6 +523,7 @@ class TorchModel:
     ) -> Iterator[tuple[WorkingCopy, Steering]]:
         """Lend a module to train, and what changes its gradients; fill `context.state`, and start the objectives."""
         from rolecall.learn.pytorch.optimizers import Steering
+        from rolecall.learn.pytorch.reading import explain_single_samples
 
         objectives = list_objectives(objective)
         self.check_objectives(objectives)
@@ -537,6 +538,7 @@ class TorchModel:
                 (self._loss.function, self._optimizer, self._train), objectives, training=True
             ),
             self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent,
+            explain_single_samples(data, context.batch_size),
         ):
             module, minimization = lent.module, None
             if objectives or is_own:  # the user's code may read a weight before any forward pass
@@ -701,7 +703,7 @@ class TorchModel:
         with stream.drawing():
             loader = make_loader(data, module, batches, batch_size=batch_size, seed=seed + step)
             loss = lightning.compute_gradients(self._technique, module, loader, context, self._has_own_optimizer)
-            return sum(map(len, batches)), loss
+            return min(sum(map(len, batches)), len(data)), loss  # a weight, in which repeated samples count once
 
     def apply_gradient(
         self, params: Tensors, gradient: Gradient, *, lr: float = 0.1, memory: Tensors | None = None
@@ -794,7 +796,7 @@ class TorchModel:
             if len(data) == 1 and "more than 1 value per channel" in message_of(error):
                 problem = "it is tested on a single sample, and BatchNorm without running statistics needs two"
                 raise CallerError(f"{self!r}: {problem}. Set track_running_stats=True, or use GroupNorm.") from error
-            if self._train is None or isinstance(error, WrongType | ConfigError):
+            if self._train is None or not len(data) or isinstance(error, WrongType | ConfigError):
                 raise
             problem = f"there is train= and no evaluate=, so it is tested by `forward` and the loss {self._loss.name!r}"
             cure = "Give evaluate= a function of (module, loader, context); it may return None"

@@ -30,6 +30,7 @@ _REFUSED_COLUMN: Final = re.compile(
 )
 _WRONG_DTYPE: Final = re.compile(r"\b(?:Long|Int|Short|Char|Byte|Bool|long|int|short|char|bool|int\d+)\b")
 HALF_PRECISION: Final = frozenset((torch.bfloat16, torch.float16))
+TOO_FEW: Final = "more than 1 value per channel"  # in torch's words
 _FEWEST_PIXELS: Final = 16
 _DARKEST_IMAGE: Final = 16
 _MOST_MASK_LEVELS: Final = 32
@@ -126,6 +127,23 @@ def explain_failure(module: nn.Module) -> Iterator[None]:
         raise CallerError(f"{cause}, and rolecall's loop failed: {summary_of(error).rstrip('.')}. {cure}.") from error
 
 
+@contextmanager
+def explain_single_samples(data: Dataset, batch_size: int) -> Iterator[None]:
+    """Turn torch's error for a batch of one sample in a module that needs two into a `CallerError`."""
+    try:
+        yield
+    except ValueError as error:
+        if TOO_FEW not in str(error) or 1 not in (len(data), batch_size):
+            raise
+        name, cause, cure = getattr(data, "name", type(data).__name__), "is read one by one", "Raise batch_size"
+        if len(data) == 1:
+            cause, cure = "has only one sample", "Give it more"
+        if len(data) == 1 and (held_out := getattr(data, "held_out", None)):
+            cause += f" for this client to train on, beside {len(held_out)} held out for tests"
+        needed = "and batch normalisation trains on two or more at a time"
+        raise CallerError(f"dataset {name!r} {cause}, {needed}. {cure}, or normalise by nn.GroupNorm.") from error
+
+
 def _call(module: nn.Module, inputs: Inputs) -> Any:
     if isinstance(inputs, dict):
         return module(**inputs)
@@ -187,16 +205,6 @@ class BatchReader:
         self._image_shape: tuple[int, ...] = ()
         self.may_draw = isinstance(data, ItemDataset) and not _only_indexes(data)
         """Whether reading runs code of the user's, which may use random numbers."""
-
-    def too_few(self) -> CallerError:
-        """Return the error for a batch of one sample in a module that needs two."""
-        cause, cure = "is read one by one", "Raise batch_size"
-        if len(self._data) == 1:
-            cause, cure = "has only one sample", "Give it more"
-        if len(self._data) == 1 and (held_out := getattr(self._data, "held_out", None)):
-            cause += f" for this client to train on, beside {len(held_out)} held out for tests"
-        needed = "and batch normalisation trains on two or more at a time"
-        return CallerError(f"dataset {self._name!r} {cause}, {needed}. {cure}, or normalise by nn.GroupNorm.")
 
     def read(self, batch: Indices) -> tuple[Inputs, Any]:
         """Return inputs and targets; the targets are None where the data have none."""

@@ -35,7 +35,7 @@ from rolecall.learn.pytorch.minimizing import Minimization
 from rolecall.learn.pytorch.module_pool import WorkingCopy, memories
 from rolecall.learn.pytorch.opacus_noise import warn_of_penalties
 from rolecall.learn.pytorch.optimizers import Steering, Stepper
-from rolecall.learn.pytorch.reading import BatchReader, Inputs, run_trial, set_mode
+from rolecall.learn.pytorch.reading import TOO_FEW, BatchReader, Inputs, run_trial, set_mode
 from rolecall.learn.pytorch.residence import capture, copy_values
 from rolecall.learn.pytorch.technique import Technique
 from rolecall.runtime.hosting.computing import usable_cores
@@ -96,7 +96,7 @@ def needs_pairs(module: nn.Module, sample: Inputs) -> bool:
         with PrivateRandom(0).drawing(once=True):
             run_trial(set_mode(module, training=True), sample)
     except ValueError as error:  # it normalises by a function, not by a layer
-        return _TOO_FEW in str(error)
+        return TOO_FEW in str(error)
     return False
 
 
@@ -325,12 +325,7 @@ def _backward_part(
         with stream.reading() if reader.may_draw else nullcontext():
             inputs, targets = reader.read(batch)
         read_unchanged = _keep_inputs(inputs) if minimization and minimization.penalizing else lambda: inputs
-        try:
-            outputs = technique.run(module, inputs)
-        except ValueError as error:
-            if len(batch) == 1 and _TOO_FEW in str(error):
-                raise reader.too_few() from error
-            raise
+        outputs = technique.run(module, inputs)
         loss = loss.for_batch(inputs, targets)
         value = loss(outputs, targets)
         weight = loss.weigh(value, outputs, targets, len(batch)) if is_part and not loss.is_sum else 1
@@ -394,9 +389,6 @@ def _untrained(module: nn.Module) -> CallerError:
         return CallerError(f"{name}: there is nothing to train: it has no parameters, or all are frozen. {cure}.")
     cure = "Look in `forward` and the loss for `detach()`, `no_grad()` and `argmax()`"
     return CallerError(f"{name}: no parameter got a gradient, since the loss does not depend on any. {cure}.")
-
-
-_TOO_FEW = "more than 1 value per channel"  # in torch's words
 
 
 @torch.no_grad()
