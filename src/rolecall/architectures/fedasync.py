@@ -16,7 +16,7 @@ from rolecall.architectures import keywords
 from rolecall.architectures.base.building.useless_options import warn_of_no_effect
 from rolecall.architectures.base.families.elements import AnyData, AnyModel
 from rolecall.architectures.base.families.servers import SERVERS
-from rolecall.architectures.base.host import merging
+from rolecall.architectures.base.host import merging, warn_once
 from rolecall.architectures.base.server.combining import MergingServer
 from rolecall.architectures.base.server.worker import Push
 from rolecall.core.errors import ConfigError
@@ -30,6 +30,8 @@ DISCOUNTING_OPTIONS = "rounds quorum deadline_s discount discount_a discount_b m
 
 class DiscountingServer(MergingServer, takes=f"{DISCOUNTING_OPTIONS} fraction"):
     """Base class of servers that keep up to `concurrency` clients training, and discount stale updates."""
+
+    _most_samples = 0
 
     discount: str = rc.option(
         "polynomial", "the function of the staleness; see `rolecall.learn.discount`", choices=get_args(Discount)
@@ -59,6 +61,18 @@ class DiscountingServer(MergingServer, takes=f"{DISCOUNTING_OPTIONS} fraction"):
 
     def _limit_busy_workers(self) -> int | None:
         return self.concurrency or super()._limit_busy_workers()
+
+    async def round(self, round: int, params: Tensors) -> Tensors:
+        params = await super().round(round, params)
+        sizes, jobs = {worker: update.samples for worker, update in self._measured}, self.progress.clocks
+        self._most_samples = max([self._most_samples, *sizes.values()])
+        if tiny := [worker for worker, size in sizes.items() if 20 * size <= self._most_samples]:
+            worker, total = max(tiny, key=jobs.__getitem__), sum(jobs.values())
+            if jobs[worker] >= 3 * (1 + (total - jobs[worker]) / max(1, len(jobs) - 1)):
+                text = "%s has %d samples, but has done %d of %d jobs, so it may dominate the model. %s."
+                cure = "Set concurrency= well below the number of clients or, in fedbuff, distinct=True"
+                warn_once(self, None, text, worker, sizes[worker], jobs[worker], total, cure)
+        return params
 
     def weigh(self, worker: rc.RoleId, staleness: int) -> float:
         """Return the discount of an update; 0 for one that is too stale, which is logged as the metric `dropped`."""

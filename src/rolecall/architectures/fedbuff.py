@@ -7,7 +7,6 @@ buffer. It never divides by the sum of the discounts, which would undo them.
 
 from __future__ import annotations
 
-from itertools import chain
 from typing import Unpack
 
 import msgspec
@@ -93,8 +92,8 @@ class FedBuffServer(DiscountingServer, takes=f"{DISCOUNTING_OPTIONS} buffer_size
             await self.flush()
 
     def _is_stuck(self) -> bool:
-        workers = chain(self.clocks.busy, self.clocks.idle)  # iterating over `clocks` would copy them all
-        return self.distinct and not any(self.may_start(worker, self.clocks) for worker in workers)
+        clocks = self.clocks
+        return self.distinct and not clocks.busy and not any(self.may_start(worker, clocks) for worker in clocks.idle)
 
     async def finish_round(self) -> None:
         if self.buffer.senders and self.state.round + 1 >= self.rounds:

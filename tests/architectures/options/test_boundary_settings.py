@@ -3,13 +3,28 @@
 from __future__ import annotations
 
 import math
+import re
 
 import numpy as np
 import pytest
+import torch
 from torch import nn
 
 import rolecall as rc
-from rolecall.architectures import cosgd, dpsgd, etree, fedavg, gossip, gossip_pga, hermes, selsync
+from rolecall.architectures import (
+    cosgd,
+    dpsgd,
+    etree,
+    fedasync,
+    fedavg,
+    fedbuff,
+    fedsgd,
+    gossip,
+    gossip_pga,
+    hermes,
+    qfedavg,
+    selsync,
+)
 from rolecall.learn import ArrayDataset, Objective, TorchModel
 
 
@@ -103,3 +118,61 @@ def test_errors_say_what_to_change():
 def test_hermes_warns_once_of_empty_data_and_does_not_take_validation_for_test(caplog):
     hermes.app(nn.Linear(3, 3), [samples(8), samples(0)], test=samples(5), validation=samples(0))
     assert caplog.text.count("no samples") == 1
+
+
+@pytest.mark.parametrize(
+    ("builder", "tiny", "options", "is_warned"),
+    [
+        (fedasync, 2, {}, True),
+        (fedbuff, 2, {}, True),
+        (fedbuff, 2, {"distinct": True}, False),
+        (fedasync, 2, {"concurrency": 2}, False),
+        (fedasync, 300, {"devices": [1, 1, 1, 1, 30]}, False),
+    ],
+)
+def test_a_tiny_client_that_sends_most_updates_gets_a_warning(caplog, builder, tiny, options, is_warned):
+    data = [samples(n) for n in (350, 351, 352, 353, tiny)]
+    run(builder.app(nn.Linear(3, 3), data, test=samples(5), rounds=12, **{"devices": "edge", **options}))
+    assert caplog.text.count("client5/trainer has 2 samples") == caplog.text.count("may dominate") == is_warned
+
+
+def train_plainly(net, loader, context):
+    optimizer = torch.optim.SGD(net.parameters(), context.lr)
+    for x, y in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(net(x), y).backward()
+        optimizer.step()
+
+
+def as_lightning(net):
+    class Lit(pytest.importorskip("pytorch_lightning").LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = net
+
+        def forward(self, x):
+            return self.net(x)
+
+        def training_step(self, batch, index):
+            return nn.functional.cross_entropy(self(batch[0]), batch[1])
+
+    return Lit()
+
+
+@pytest.mark.parametrize(("count", "cause"), [(0, "the dataset is empty"), (1, "has only one sample.*GroupNorm")])
+@pytest.mark.parametrize("loop", ["function", "lightning"])
+@pytest.mark.parametrize(("builder", "options"), [(fedavg, {"local_steps": 2}), (fedsgd, {}), (qfedavg, {})])
+def test_too_few_samples_are_explained_in_any_loop(builder, options, loop, count, cause):
+    net = with_batch_norm()
+    model = TorchModel(net, train=train_plainly) if loop == "function" else TorchModel(as_lightning(net), momentum=0)
+    history = run(builder.app(model, [samples(8), samples(count), samples(9)], test=samples(5), rounds=1, **options))
+    assert re.search(cause, history.last("why")) and "evaluate=" not in history.last("why")
+
+
+def test_a_small_client_counts_once_where_lightning_accumulates_its_batches():
+    net, data = nn.Linear(3, 3), [samples(32), samples(3)]
+    model = TorchModel(as_lightning(net), optimizer="sgd", accumulate=4)
+    found = run(fedsgd.app(model, data, test=data[0], batch_size=8, rounds=1, lr=1.0)).final.torch()
+    x, y = (torch.tensor(np.concatenate(parts)) for parts in zip(*((each.x, each.y) for each in data), strict=True))
+    nn.functional.cross_entropy(net(x), y).backward()
+    torch.testing.assert_close(found["net.weight"], net.weight - net.weight.grad)

@@ -479,3 +479,40 @@ def test_an_outer_optimizer_may_have_no_state_dict_before_its_first_step():
 def test_a_worker_continues_with_a_warning_if_the_state_dict_cannot_be_sent(caplog):
     assert len(run_with_crash(prsgd, RecordedMomentum).curve("caught_up")) == 1
     assert "did not get the state of RecordedMomentum" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("builder", "server"),
+    [(fedasync, fedasync.FedAsyncServer), (fedbuff, fedbuff.FedBuffServer), (asp, asp.AsynchronousServer)],
+)
+def test_candidates_are_idle_also_with_a_fraction(builder, server):
+    class Fair(server):
+        def candidates(self):
+            found = [*super().candidates()]
+            assert set(found) <= set(self.clocks.idle)
+            return sorted(found, key=self.clocks.__getitem__)
+
+    deadline_s = 0.5 if builder is asp else 5  # its jobs are single batches
+    options = {"clients": 4, "devices": [1, 1e-4, 1, 1], "deadline_s": deadline_s, "fraction": 0.5, "rounds": 12}
+    history = run(builder.app(MLP, "digits", coordinator=Fair, **options))
+    assert "client2/trainer.work did not answer" in history.last("why")
+
+
+def test_fedbuff_does_not_step_early_for_what_may_start_says_of_busy_workers():
+    sizes, started = [], {}
+
+    class OncePerVersion(fedbuff.FedBuffServer):
+        def may_start(self, worker, clocks):
+            return super().may_start(worker, clocks) and started.get(worker, -1) < self.version
+
+        def assign(self, worker):
+            started[worker] = self.version
+            return super().assign(worker)
+
+        async def flush(self):
+            sizes.append(len(self.buffer.senders))
+            await super().flush()
+
+    options = {"clients": 4, "rounds": 4, "devices": [1, 0.8, 0.6, 0.4], "buffer_size": 4, "distinct": True}
+    run(fedbuff.app(MLP, "digits", coordinator=OncePerVersion, **options))
+    assert sizes == [4, 4, 4, 4]

@@ -41,8 +41,9 @@ class SamplingServer(ParameterServer):
         workers = self.trainers.ids  # unlike the order of the idle ones, theirs is the same after a resume
         order = _draw_order(self.rng(f"select {self.jobs_done}", self.state.round), len(workers))
         for index in takewhile(lambda _: len(self.clocks.busy) < limit, order):
-            self._busy_limits[workers[index]] = limit
-            yield workers[index]
+            if (worker := workers[index]) in self.clocks.idle:
+                self._busy_limits[worker] = limit
+                yield worker
 
     def _limit_busy_workers(self) -> int | None:
         return None if self._given_fraction == 1 else count_share(self._given_fraction, len(self.clocks))
