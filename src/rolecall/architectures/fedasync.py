@@ -8,6 +8,7 @@ number of versions by which the server's model has advanced since the client rec
 from __future__ import annotations
 
 from collections.abc import Sequence
+from statistics import fmean
 from typing import Unpack, get_args
 
 import rolecall as rc
@@ -31,8 +32,6 @@ DISCOUNTING_OPTIONS = "rounds quorum deadline_s discount discount_a discount_b m
 class DiscountingServer(MergingServer, takes=f"{DISCOUNTING_OPTIONS} fraction"):
     """Base class of servers that keep up to `concurrency` clients training, and discount stale updates."""
 
-    _most_samples = 0
-
     discount: str = rc.option(
         "polynomial", "the function of the staleness; see `rolecall.learn.discount`", choices=get_args(Discount)
     )
@@ -50,6 +49,7 @@ class DiscountingServer(MergingServer, takes=f"{DISCOUNTING_OPTIONS} fraction"):
 
     async def _prepare(self) -> None:
         await super()._prepare()
+        self._pushed_samples: dict[rc.RoleId, int] = {}
         if self.discount_b != DISCOUNT_B and self.discount != "hinge":
             reason = f"discount is {self.discount!r}"
             warn_of_no_effect(self, f"discount_b={self.discount_b}", reason, "Give discount='hinge'")
@@ -64,11 +64,12 @@ class DiscountingServer(MergingServer, takes=f"{DISCOUNTING_OPTIONS} fraction"):
 
     async def round(self, round: int, params: Tensors) -> Tensors:
         params = await super().round(round, params)
-        sizes, jobs = {worker: update.samples for worker, update in self._measured}, self.progress.clocks
-        self._most_samples = max([self._most_samples, *sizes.values()])
-        if tiny := [worker for worker, size in sizes.items() if 20 * size <= self._most_samples]:
+        sizes, jobs = self._pushed_samples, self.progress.clocks
+        sizes |= {worker: update.samples for worker, update in self._measured}
+        least = max(sizes.values(), default=0) / 20
+        if tiny := [worker for worker, size in sizes.items() if size < least]:
             worker, total = max(tiny, key=jobs.__getitem__), sum(jobs.values())
-            if jobs[worker] >= 3 * (1 + (total - jobs[worker]) / max(1, len(jobs) - 1)):
+            if jobs[worker] >= 3 * (1 + fmean(jobs[other] for other, size in sizes.items() if size >= least)):
                 text = "%s has %d samples, but has done %d of %d jobs, so it may dominate the model. %s."
                 cure = "Set concurrency= well below the number of clients or, in fedbuff, distinct=True"
                 warn_once(self, None, text, worker, sizes[worker], jobs[worker], total, cure)

@@ -136,6 +136,12 @@ def test_a_tiny_client_that_sends_most_updates_gets_a_warning(caplog, builder, t
     assert caplog.text.count("client5/trainer has 2 samples") == caplog.text.count("may dominate") == is_warned
 
 
+def test_so_do_several_tiny_clients(caplog):
+    data = [samples(n) for n in (350, 351, 352, 353, 2, 3, 4)]
+    run(fedasync.app(nn.Linear(3, 3), data, test=samples(5), rounds=20, devices="edge"))
+    assert caplog.text.count("may dominate") == 1
+
+
 def train_plainly(net, loader, context):
     optimizer = torch.optim.SGD(net.parameters(), context.lr)
     for x, y in loader:

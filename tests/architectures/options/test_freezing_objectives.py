@@ -10,7 +10,8 @@ from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 
 import rolecall as rc
-from rolecall.architectures import allreduce, dpsgd, fedavg, fedsgd, ps
+from rolecall.architectures import allreduce, dpsgd, fedavg, fedprox, fedrep, fedsgd, ps
+from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, Objective, Scale, SignFlip, TorchModel
 
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
@@ -68,12 +69,9 @@ def test_each_layer_keeps_its_momentum_while_another_is_frozen(builder, clients,
     assert_equal_weights(found, alternate_in_torch(net))
 
 
-@pytest.mark.parametrize("options", [{}, {"optimizer": "sgd", "momentum": 0.9}], ids=["its own", "replaced"])
-def test_so_does_each_layer_of_a_lightning_module(options):
-    lightning = pytest.importorskip("pytorch_lightning")
-
-    class Lit(lightning.LightningModule):
-        def __init__(self, layers):
+def as_lightning(layers, **methods):
+    class Lit(pytest.importorskip("pytorch_lightning").LightningModule):
+        def __init__(self):
             super().__init__()
             self.layers = layers
 
@@ -86,8 +84,55 @@ def test_so_does_each_layer_of_a_lightning_module(options):
         def configure_optimizers(self):
             return of_trainable(self.parameters(), 0.1)
 
+    return type("Lit", (Lit,), methods)()
+
+
+@pytest.mark.parametrize("options", [{}, {"optimizer": "sgd", "momentum": 0.9}], ids=["its own", "replaced"])
+def test_so_does_each_layer_of_a_lightning_module(options):
     net = make_layers()
-    assert_equal_weights(run(fedavg, TorchModel(Lit(net), **options), **ALTERNATING), Lit(alternate_in_torch(net)))
+    found = run(fedavg, TorchModel(as_lightning(net), **options), **ALTERNATING)
+    assert_equal_weights(found, as_lightning(alternate_in_torch(net)))
+
+
+@pytest.mark.parametrize("options", [{"mu": 1e-9}, {"mu": 0, "objective": Objective()}])
+def test_what_a_callback_has_frozen_stays_out_of_the_optimizer(options):
+    class Finetuning(pytest.importorskip("pytorch_lightning").callbacks.BaseFinetuning):
+        def freeze_before_training(self, module):
+            self.freeze(module.layers[0])
+
+        def finetune_function(self, module, epoch, optimizer):
+            if epoch == 1:
+                self.unfreeze_and_add_param_group(module.layers[0], optimizer)  # at a tenth of the rate
+
+    net = as_lightning(make_layers(), configure_callbacks=lambda self: [Finetuning()])
+    common = {"rounds": 1, "epochs": 3, "lr": 0.1}
+    torch.testing.assert_close(run(fedprox, net, **common, **options), run(fedavg, net, **common))
+
+
+@pytest.mark.filterwarnings("ignore:Secure RNG turned off", "ignore:Full backward hook")
+def test_opacus_may_be_attached_while_a_layer_is_frozen():
+    def configure_optimizers(self):
+        self.private = (
+            pytest.importorskip("opacus")
+            .PrivacyEngine()
+            .make_private(
+                module=self,
+                optimizer=torch.optim.SGD(self.parameters(), 0.1),
+                data_loader=torch.utils.data.DataLoader([*zip(X, Y, strict=True)], len(X)),
+                noise_multiplier=0.0,
+                max_grad_norm=1e6,
+                poisson_sampling=False,
+            )
+        )
+        return self.private[1]
+
+    net = make_layers()
+    module = as_lightning(net, configure_optimizers=configure_optimizers)
+    app = fedrep.app(TorchModel(module, local="layers.2.*"), [(DATA, DATA)], rounds=1, lr=0.1)  # holds nothing out
+    found = rc.run_sync(app, engine="sim", seed=1).models["client1/trainer"].torch()
+    for part in [net[2]] * 5 + [net[:2]]:
+        step(net, torch.optim.SGD(part.parameters(), 0.1))
+    assert_equal_weights(found, module)
 
 
 def test_a_layer_trains_from_the_step_at_which_an_objective_unfreezes_it_again():
@@ -112,19 +157,33 @@ class FromRoundTwo(Objective):
         net[0].requires_grad_(context.round > 1)
 
 
-@pytest.mark.parametrize("exchange", [None, "*"])
 @pytest.mark.parametrize("builder", [fedavg, fedsgd, allreduce, ps])
-def test_a_layer_that_was_given_frozen_is_not_unfrozen_and_the_advice_works(builder, exchange):
+def test_an_exchanged_layer_that_was_given_frozen_is_not_unfrozen_and_the_advice_works(builder):
     net, options = make_layers(), {"rounds": 3, "lr": 0.5, "objective": FromRoundTwo()}
     net[0].requires_grad_(False)
     with pytest.raises(rc.errors.ApplicationFailed, match=r"'0.weight' has a gradient.*freeze it in on_start"):
-        run(builder, TorchModel(net, exchange=exchange), 2, **options)
-    found = run(builder, TorchModel(net.requires_grad_(True), exchange=exchange), 2, **options)
+        run(builder, TorchModel(net, exchange="*"), 2, **options)
+    found = run(builder, TorchModel(net.requires_grad_(True), exchange="*"), 2, **options)
     optimizer = torch.optim.SGD(net.parameters(), 0.5)
     for round in (1, 2, 3):
         net[0].requires_grad_(round > 1)
         step(net, optimizer)
     assert_equal_weights(found, net)
+
+
+@pytest.mark.parametrize("builder", [fedavg, fedsgd])
+def test_a_gradient_of_a_layer_that_is_not_exchanged_gets_a_warning(caplog, builder):
+    class Unfreezing(Objective):
+        def penalty(self, net, inputs, outputs, context):
+            net.requires_grad_(True)  # as peft's disable_adapter() does for adapters when it ends
+            return cross_entropy(net(inputs), context.targets)
+
+    forget_warnings()
+    net = make_layers()
+    found = run(builder, TorchModel(net, exchange="2.*"), rounds=1, lr=0.25, objective=Unfreezing())
+    step(net, torch.optim.SGD(net[2].parameters(), 0.5))
+    assert_equal_weights(found, net)
+    assert "'0.weight' has a gradient, but is not sent" in caplog.text
 
 
 def test_a_penalty_under_autocast_sees_the_weights_that_it_has_changed():
