@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 
+import pytest
+
 import rolecall as rc
 from rolecall.architectures import fedavg
+from rolecall.learn.data.loading import about
 from rolecall.learn.models import MLP
 
 SOAK = bool(os.environ.get("ROLECALL_SOAK"))
@@ -13,6 +16,7 @@ CLIENTS, ROUNDS = (1_000, 10) if SOAK else (60, 2)
 IMAGES = 60
 
 
+@pytest.mark.skipif(about("fashion-mnist").found() is None, reason="needs Debian's package dataset-fashion-mnist")
 def test_a_thousand_clients_learn_on_one_machine() -> None:
     model = rc.ElementSpec(MLP, options={"hidden": 64, "dataset": "fashion-mnist"})
     sizes = ",".join([str(IMAGES)] * CLIENTS)

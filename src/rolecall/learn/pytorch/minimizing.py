@@ -81,13 +81,13 @@ class Minimization:
         self.may_move_unused = self.adds_terms and (bool(objectives) or start is not None)
         """Whether a term may act on a parameter that this training has not stepped, as that of `mu` alone does not."""
         parameters = name_parameters(net)
-        self._frozen_by_objectives: list[nn.Parameter] = []
-        self._given_frozen: dict[str, bool] = {}
+        self.frozen_by_objectives: list[nn.Parameter] = []
+        self.given_frozen: dict[str, bool] = {}
         """The parameters that cannot be trained, and whether each is sent or personal all the same."""
         for name in (name for name, each in parameters.items() if objectives and not each.requires_grad):
             is_kept = name in entries.shared or name in entries.local
             if not is_kept or not (is_own_loop or entries.whole[name] == "trained"):
-                self._given_frozen[name] = is_kept
+                self.given_frozen[name] = is_kept
         shared = {name: value.detach() for name, value in parameters.items() if name in entries.shared}
         if start is not None:
             received, values = start, copy_values(start)
@@ -134,7 +134,7 @@ class Minimization:
                 self.evaluating.update(layer for layer in training if not layer.training)
             for layer in training:
                 layer.training = layer not in self.evaluating
-        self._frozen_by_objectives = [each for each in trainable if not each.requires_grad]
+        self.frozen_by_objectives = [each for each in trainable if not each.requires_grad]
         follow_frozen_layers(self._net)
 
     @contextmanager
@@ -143,22 +143,21 @@ class Minimization:
 
         An optimizer's state is kept by position, so it needs the same parameters in each round.
         """
-        frozen = [each for each in self._frozen_by_objectives if not each.requires_grad]
+        frozen = [each for each in self.frozen_by_objectives if not each.requires_grad]
         for parameter in frozen:
             parameter.requires_grad_(True)
         yield
         for parameter in frozen:
             parameter.requires_grad_(False)
-        if frozen:  # Opacus may have been attached meanwhile
-            follow_frozen_layers(self._net)
+        follow_frozen_layers(self._net)  # Opacus may have been attached meanwhile
 
     def require_trainable(self, stepped: Mapping[str, nn.Parameter]) -> None:
         """Report a gradient of a parameter that servers, transforms and optimizers take for frozen."""
-        if found := [name for name in self._given_frozen if name in stepped and stepped[name].grad is not None]:
-            name = max(found, key=self._given_frozen.__getitem__)
+        if found := [name for name in self.given_frozen if name in stepped and stepped[name].grad is not None]:
+            name = max(found, key=self.given_frozen.__getitem__)
             problem = f"{type(self._net).__name__}: {name!r} has a gradient, but"
             cure = "leave requires_grad=True in the module, and freeze it in on_start until it should train"
-            if self._given_frozen[name]:
+            if self.given_frozen[name]:
                 raise CallerError(f"{problem} was frozen when the model was built. To train it, {cure}.")
             warn_once(f"{problem} is not sent. If it should be trained, include it in any exchange=, {cure}.")
 

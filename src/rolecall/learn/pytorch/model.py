@@ -523,7 +523,6 @@ class TorchModel:
     ) -> Iterator[tuple[WorkingCopy, Steering]]:
         """Lend a module to train, and what changes its gradients; fill `context.state`, and start the objectives."""
         from rolecall.learn.pytorch.optimizers import Steering
-        from rolecall.learn.pytorch.reading import explain_single_samples
 
         objectives = list_objectives(objective)
         self.check_objectives(objectives)
@@ -538,7 +537,6 @@ class TorchModel:
                 (self._loss.function, self._optimizer, self._train), objectives, training=True
             ),
             self._copies.lend(params, context.device, may_write=is_own, reuse=not objectives) as lent,
-            explain_single_samples(data, context.batch_size),
         ):
             module, minimization = lent.module, None
             if objectives or is_own:  # the user's code may read a weight before any forward pass
@@ -564,7 +562,13 @@ class TorchModel:
                     is_own_loop=is_own,
                 )
                 minimization.start(keeps_modes=is_lightning_module(module))
-            yield lent, Steering(module, minimization, control)
+            try:
+                yield lent, Steering(module, minimization, control)
+            except ValueError as error:
+                from rolecall.learn.pytorch.reading import explain_single_samples
+
+                explain_single_samples(error, data, context.batch_size)
+                raise
             lent.warn_of_counters(self._module, self._train)
             if self._copies.generators:
                 self._copies.warn_of_used_generator(module)

@@ -304,7 +304,9 @@ class Steering:
 
     def undo_freezing(self) -> AbstractContextManager[None]:
         """Return the context in which to make an optimizer; see `Minimization.undo_freezing`."""
-        return nullcontext() if self.minimization is None else self.minimization.undo_freezing()
+        if self.minimization is None or not self.minimization.frozen_by_objectives:
+            return nullcontext()
+        return self.minimization.undo_freezing()
 
     def finish(self) -> None:
         """Tell the objectives that training has ended."""
@@ -324,7 +326,7 @@ class Steering:
                 stepped[name] = parameter
         if all(parameter.grad is None for parameter in stepped.values()):
             return
-        if self.minimization is not None:
+        if self.minimization is not None and self.minimization.given_frozen:
             self.minimization.require_trainable(stepped)
         for name in stepped.keys() - counted if counted else stepped:
             self._made[name] += 1

@@ -127,21 +127,17 @@ def explain_failure(module: nn.Module) -> Iterator[None]:
         raise CallerError(f"{cause}, and rolecall's loop failed: {summary_of(error).rstrip('.')}. {cure}.") from error
 
 
-@contextmanager
-def explain_single_samples(data: Dataset, batch_size: int) -> Iterator[None]:
-    """Turn torch's error for a batch of one sample in a module that needs two into a `CallerError`."""
-    try:
-        yield
-    except ValueError as error:
-        if TOO_FEW not in str(error) or 1 not in (len(data), batch_size):
-            raise
-        name, cause, cure = getattr(data, "name", type(data).__name__), "is read one by one", "Raise batch_size"
-        if len(data) == 1:
-            cause, cure = "has only one sample", "Give it more"
-        if len(data) == 1 and (held_out := getattr(data, "held_out", None)):
-            cause += f" for this client to train on, beside {len(held_out)} held out for tests"
-        needed = "and batch normalisation trains on two or more at a time"
-        raise CallerError(f"dataset {name!r} {cause}, {needed}. {cure}, or normalise by nn.GroupNorm.") from error
+def explain_single_samples(error: ValueError, data: Dataset, batch_size: int) -> None:
+    """Raise `CallerError` if an error is torch's for a batch of one sample in a module that needs two."""
+    if TOO_FEW not in str(error) or 1 not in (len(data), batch_size):
+        return
+    name, cause, cure = getattr(data, "name", type(data).__name__), "is read one by one", "Raise batch_size"
+    if len(data) == 1:
+        cause, cure = "has only one sample", "Give it more"
+    if len(data) == 1 and (held_out := getattr(data, "held_out", None)):
+        cause += f" for this client to train on, beside {len(held_out)} held out for tests"
+    needed = "and batch normalisation trains on two or more at a time"
+    raise CallerError(f"dataset {name!r} {cause}, {needed}. {cure}, or normalise by nn.GroupNorm.") from error
 
 
 def _call(module: nn.Module, inputs: Inputs) -> Any:
