@@ -72,8 +72,8 @@ class Minimization:
         self.needs_labels = all(each.needs_labels for each in objectives)
         self._adjusting = self._select("adjust_gradients")
         self.changes_gradients = bool(self._adjusting or mu)
-        self.is_additive = all(each.is_additive for each in self._adjusting)
-        self.adds_terms = bool(mu) or any(each.is_additive for each in self._adjusting)
+        additive = [each.is_additive for each in self._adjusting]
+        self.is_additive, self.adds_terms = all(additive), bool(mu) or any(additive)
         self.has_terms = bool(mu or self.penalizing) or any(
             each.is_additive and not getattr(each, "_only_drops_gradients", False) for each in self._adjusting
         )
@@ -84,7 +84,7 @@ class Minimization:
         self.frozen_by_objectives: list[nn.Parameter] = []
         self.given_frozen: dict[str, bool] = {}
         """The parameters that cannot be trained, and whether each is sent or personal all the same."""
-        for name in (name for name, each in parameters.items() if objectives and not each.requires_grad):
+        for name in [name for name, each in parameters.items() if objectives and not each.requires_grad]:
             is_kept = name in entries.shared or name in entries.local
             if not is_kept or not (is_own_loop or entries.whole[name] == "trained"):
                 self.given_frozen[name] = is_kept

@@ -475,7 +475,10 @@ class TorchModel:
         metrics = self._batching.select_training_metrics(metrics, self._loss, data) if metrics else metrics
         with lend() as (lent, steering), explain_failure(lent.module):
             module, parameters = lent.module, lent.list_parameters()
-            with steering.undo_freezing():
+            if steering.minimization is not None and steering.minimization.frozen_by_objectives:
+                with steering.minimization.undo_freezing():
+                    optimizer = self._optimizer(parameters.copy(), lr)
+            else:
                 optimizer = self._optimizer(parameters.copy(), lr)
             steering.warn_of_optimizer(optimizer)
             resumed = Resumed(optimizer, memory) if keep_optimizer else None

@@ -302,12 +302,6 @@ class Steering:
         """Return whether an optimizer has made a step for a parameter."""
         return name in self._made
 
-    def undo_freezing(self) -> AbstractContextManager[None]:
-        """Return the context in which to make an optimizer; see `Minimization.undo_freezing`."""
-        if self.minimization is None or not self.minimization.frozen_by_objectives:
-            return nullcontext()
-        return self.minimization.undo_freezing()
-
     def finish(self) -> None:
         """Tell the objectives that training has ended."""
         if self.minimization is not None:
@@ -556,8 +550,9 @@ _STEERING: ContextVar[Steering | None] = ContextVar("steering", default=None)
 
 
 def undo_freezing() -> AbstractContextManager[None]:
-    """Return `Steering.undo_freezing` of the training that this thread runs in `of_any_optimizer`, if any."""
-    return nullcontext() if (steering := _STEERING.get()) is None else steering.undo_freezing()
+    """Return `Minimization.undo_freezing` of the training that this thread runs in `of_any_optimizer`, if any."""
+    minimization = None if (steering := _STEERING.get()) is None else steering.minimization
+    return minimization.undo_freezing() if minimization and minimization.frozen_by_objectives else nullcontext()
 
 
 def _before_step(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
