@@ -26,6 +26,7 @@ from rolecall.architectures import (
     selsync,
 )
 from rolecall.learn import ArrayDataset, Objective, TorchModel
+from tests.architectures.options.lightning_wrapper import as_lightning
 
 
 def samples(count):
@@ -148,21 +149,6 @@ def train_plainly(net, loader, context):
         optimizer.zero_grad()
         nn.functional.cross_entropy(net(x), y).backward()
         optimizer.step()
-
-
-def as_lightning(net):
-    class Lit(pytest.importorskip("pytorch_lightning").LightningModule):
-        def __init__(self):
-            super().__init__()
-            self.net = net
-
-        def forward(self, x):
-            return self.net(x)
-
-        def training_step(self, batch, index):
-            return nn.functional.cross_entropy(self(batch[0]), batch[1])
-
-    return Lit()
 
 
 @pytest.mark.parametrize(("count", "cause"), [(0, "the dataset is empty"), (1, "has only one sample.*GroupNorm")])

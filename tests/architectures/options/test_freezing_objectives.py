@@ -13,6 +13,7 @@ import rolecall as rc
 from rolecall.architectures import allreduce, dpsgd, fedavg, fedprox, fedrep, fedsgd, ps
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, Objective, Scale, SignFlip, TorchModel
+from tests.architectures.options import lightning_wrapper
 
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
 Y = X.argmax(1)
@@ -70,21 +71,8 @@ def test_each_layer_keeps_its_momentum_while_another_is_frozen(builder, clients,
 
 
 def as_lightning(layers, **methods):
-    class Lit(pytest.importorskip("pytorch_lightning").LightningModule):
-        def __init__(self):
-            super().__init__()
-            self.layers = layers
-
-        def forward(self, x):
-            return self.layers(x)
-
-        def training_step(self, batch, index):
-            return cross_entropy(self(batch[0]), batch[1])
-
-        def configure_optimizers(self):
-            return of_trainable(self.parameters(), 0.1)
-
-    return type("Lit", (Lit,), methods)()
+    own = {"configure_optimizers": lambda self: of_trainable(self.parameters(), 0.1)}
+    return lightning_wrapper.as_lightning(layers, **own | methods)
 
 
 @pytest.mark.parametrize("options", [{}, {"optimizer": "sgd", "momentum": 0.9}], ids=["its own", "replaced"])
@@ -98,11 +86,11 @@ def test_so_does_each_layer_of_a_lightning_module(options):
 def test_what_a_callback_has_frozen_stays_out_of_the_optimizer(options):
     class Finetuning(pytest.importorskip("pytorch_lightning").callbacks.BaseFinetuning):
         def freeze_before_training(self, module):
-            self.freeze(module.layers[0])
+            self.freeze(module.net[0])
 
         def finetune_function(self, module, epoch, optimizer):
             if epoch == 1:
-                self.unfreeze_and_add_param_group(module.layers[0], optimizer)  # at a tenth of the rate
+                self.unfreeze_and_add_param_group(module.net[0], optimizer)  # at a tenth of the rate
 
     net = as_lightning(make_layers(), configure_callbacks=lambda self: [Finetuning()])
     common = {"rounds": 1, "epochs": 3, "lr": 0.1}
@@ -128,7 +116,7 @@ def test_opacus_may_be_attached_while_a_layer_is_frozen():
 
     net = make_layers()
     module = as_lightning(net, configure_optimizers=configure_optimizers)
-    app = fedrep.app(TorchModel(module, local="layers.2.*"), [(DATA, DATA)], rounds=1, lr=0.1)  # holds nothing out
+    app = fedrep.app(TorchModel(module, local="net.2.*"), [(DATA, DATA)], rounds=1, lr=0.1)  # holds nothing out
     found = rc.run_sync(app, engine="sim", seed=1).models["client1/trainer"].torch()
     for part in [net[2]] * 5 + [net[:2]]:
         step(net, torch.optim.SGD(part.parameters(), 0.1))

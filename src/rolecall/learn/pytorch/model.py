@@ -800,7 +800,9 @@ class TorchModel:
         try:
             return self._score(params, data, self._loss)
         except Exception as error:
-            if len(data) == 1 and "more than 1 value per channel" in message_of(error):
+            from rolecall.learn.pytorch.reading import TOO_FEW
+
+            if len(data) == 1 and TOO_FEW in message_of(error):
                 problem = "it is tested on a single sample, and BatchNorm without running statistics needs two"
                 raise CallerError(f"{self!r}: {problem}. Set track_running_stats=True, or use GroupNorm.") from error
             if self._train is None or not len(data) or isinstance(error, WrongType | ConfigError):
