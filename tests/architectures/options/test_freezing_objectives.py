@@ -82,6 +82,58 @@ def test_so_does_each_layer_of_a_lightning_module(options):
     assert_equal_weights(found, as_lightning(alternate_in_torch(net)))
 
 
+class InEvenRounds(Objective):
+    def on_start(self, net, context):
+        next(net.parameters()).requires_grad_(context.round % 2 == 0)
+
+
+@pytest.mark.parametrize("options", [{}, {"optimizer": of_trainable}], ids=["its own", "replaced"])
+def test_also_if_its_optimizer_has_a_layer_in_some_rounds_only(options):
+    net = make_layers()
+    net[0].requires_grad_(False)
+    model = TorchModel(as_lightning(net), exchange="*", **options)
+    found = run(fedavg, model, **ALTERNATING | {"objective": InEvenRounds()})
+    optimizer = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
+    for round in range(1, 5):
+        net[0].requires_grad_(round % 2 == 0)
+        for _ in range(3):
+            step(net, optimizer)
+    assert_equal_weights(found, as_lightning(net))
+
+
+@pytest.mark.parametrize("options", [{}, {"optimizer": of_trainable}, {"optimizer": of_trainable, "clip_norm": 1e6}])
+def test_training_and_applied_gradients_of_a_lightning_module_share_their_momentum(options):
+    net = make_layers()
+    net[0].requires_grad_(False)
+    model = TorchModel(as_lightning(copy.deepcopy(net)), **options)
+    params, memory = model.parameters(), None
+    for _ in range(2):
+        trained = model.train(params, DATA, lr=0.1, keep_optimizer=True, memory=memory)
+        gradient = model.gradient(trained.update.params, DATA)
+        stepped = model.apply_gradient(trained.update.params, gradient, lr=0.1, memory=trained.memory)
+        params, memory = stepped.update.params, stepped.memory
+    optimizer = of_trainable(net.parameters(), 0.1)
+    for _ in range(4):
+        step(net, optimizer)
+    assert_equal_weights(params.torch(), as_lightning(net))
+
+
+def test_momentum_that_was_saved_by_its_position_in_the_optimizer_is_resumed():
+    net = make_layers()
+    net[0].requires_grad_(False)
+    optimizer = of_trainable(net.parameters(), 0.1)
+    step(net, optimizer)
+    saved = optimizer.state_dict()["state"]
+    memory = rc.Tensors({f"optimizer.{at}.momentum_buffer": saved[at]["momentum_buffer"].clone() for at in saved})
+    model = TorchModel(as_lightning(copy.deepcopy(net)))
+    params = model.parameters()
+    for _ in range(2):
+        trained = model.train(params, DATA, lr=0.1, keep_optimizer=True, memory=memory)
+        params, memory = trained.update.params, trained.memory
+        step(net, optimizer)
+    assert_equal_weights(params.torch(), as_lightning(net))
+
+
 @pytest.mark.parametrize("options", [{"mu": 1e-9}, {"mu": 0, "objective": Objective()}])
 def test_what_a_callback_has_frozen_stays_out_of_the_optimizer(options):
     class Finetuning(pytest.importorskip("pytorch_lightning").callbacks.BaseFinetuning):

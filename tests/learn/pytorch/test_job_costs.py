@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import inspect
 import sys
 import weakref
@@ -44,6 +45,7 @@ class Shrink(Objective):
 def count_calls(function):
     """Return the number of Python calls that a function makes."""
     events, before = [], sys.getprofile()
+    gc.collect()  # a collection in between would call the finalizers of earlier tests
     sys.setprofile(lambda frame, event, argument: events.append(event))
     try:
         function()

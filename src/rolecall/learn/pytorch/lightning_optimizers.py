@@ -95,7 +95,8 @@ class Optimization:
         if self._keep:
             if configs and not self._reads_trainer:
                 self._schedule = ResumedSchedule([config.scheduler for config in configs], self._memory)
-            self._resumed = [Resumed(each, self._memory, at) for at, each in enumerate(trainer.optimizers)]
+            among = [*self._module.parameters()]
+            self._resumed = [Resumed(each, self._memory, at, among) for at, each in enumerate(trainer.optimizers)]
             self._follow_added_groups(trainer)
             if self._schedule is not None:
                 self._schedule.resume()
@@ -108,7 +109,7 @@ class Optimization:
         wrappers = wrappers if isinstance(wrappers, list) else [wrappers]
         for resumed, optimizer, wrapper in zip(self._resumed, trainer.optimizers, wrappers, strict=True):
             if hasattr(optimizer, "add_param_group"):
-                resumed.follow_added_groups(self._module)
+                resumed.follow_added_groups()
                 wrapper.add_param_group = optimizer.add_param_group
 
     def _check(self, config: Any) -> None:

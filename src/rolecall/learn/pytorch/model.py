@@ -738,7 +738,7 @@ class TorchModel:
             else:
                 self._technique.clip(module.parameters())
                 optimizer = self._optimizer([*module.parameters()], lr)
-                resumed = Resumed(optimizer, memory)
+                resumed = Resumed(optimizer, memory, among=[*module.parameters()] if self._is_lightning else ())
                 Stepper(optimizer, module).step()
                 state = resumed.state()
             moved = self._entries.state(module).replace(gradient.buffers)
@@ -787,7 +787,7 @@ class TorchModel:
         if self._has_own_optimizer or self.clip_norm is not None:
             return None
         device = choose_optimizer_device(self._device)
-        return step_tensors(self._module, self._optimizer, params, gradient, lr, memory, device)
+        return step_tensors(self._module, self._optimizer, params, gradient, lr, memory, device, self._is_lightning)
 
     @repeatable
     def evaluate(self, params: Tensors, data: AnyDataset) -> Score:

@@ -577,13 +577,18 @@ class Resumed:
     The state is part of a client's memory, `Tensors`; there is none where nothing is remembered. "optimizer.0.exp_avg"
     is the tensor `exp_avg` of parameter 0, "optimizer.group 0.d" a setting that the optimizer has changed by itself;
     "optimizer.whole.k" belongs to no parameter. A name that ends in "=" is that of a Python number. The learning rate
-    is none of them: that of the round counts. In a group that was added during training, "added 4" is parameter 4 of
-    the module, and "group added 4" the group that begins with it.
+    is none of them: that of the round counts.
+
+    A `LightningModule` may give its optimizer other parameters in each round. With all of the module's as `among`, the
+    state follows the parameter instead of its position: "added 4" is parameter 4 of the module, and "group added 4" a
+    group that was added during training and begins with it. States that were saved by position are still read.
 
     Raises `ConfigError` where the optimizer does not tell its state, or has more in it than tensors and numbers.
     """
 
-    def __init__(self, optimizer: Optimizer, memory: Tensors | None = None, number: int = 0) -> None:
+    def __init__(
+        self, optimizer: Optimizer, memory: Tensors | None = None, number: int = 0, among: Sequence[nn.Parameter] = ()
+    ) -> None:
         self._prefix = f"optimizer {number}." if number else _MEMORY  # a LightningModule may have several
         self._name = f"optimizer {type(optimizer).__name__}"
         if not hasattr(optimizer, "state_dict") or not hasattr(optimizer, "load_state_dict"):
@@ -594,25 +599,33 @@ class Resumed:
             raise ConfigError(self._name, problem, hint="To use several optimizers, return a list of them")
         self._optimizer = optimizer
         self._settings = [dict(group) for group in initial["param_groups"]]
-        self._added: dict[str, str] = {}  # for a position in an added group, its name in the memory
-        self._waiting: dict[str, torch.Tensor] = {}  # the state of groups that have not been added again
+        self._added: dict[str, str] = {}  # for a position, its name in the memory if that is another
+        self._waiting: dict[str, torch.Tensor] = {}  # the state of what the optimizer does not have at present
+        self._numbers = {id(value): at for at, value in enumerate(among)}
+        for at in range(len(self._settings) if among else 0):
+            self._name_parameters(at)
         if memory:
             own = ((name, value) for name, value in copy_values(memory).items() if name.startswith(self._prefix))
             self._waiting = {name.removeprefix(self._prefix): value for name, value in own}
             self._restore()
 
-    def follow_added_groups(self, module: nn.Module) -> None:
+    def _name_parameters(self, group: int) -> None:
+        parameters = cast(Any, self._optimizer).param_groups[group]["params"]
+        for position, value in zip(self._settings[group]["params"], parameters, strict=True):
+            self._added[str(position)] = f"{_ADDED}{self._numbers.get(id(value), f'at {position}')}"
+
+    def follow_added_groups(self) -> None:
         """Resume a group whenever `add_param_group` adds it again, as a finetuning callback does in each round."""
         optimizer: Any = self._optimizer
-        add, numbers = optimizer.add_param_group, {id(value): at for at, value in enumerate(module.parameters())}
+        add = optimizer.add_param_group
 
         def add_and_resume(param_group: dict[str, Any]) -> None:
             add(param_group)
             groups, at = optimizer.param_groups, len(self._settings)
             self._settings.append(optimizer.state_dict()["param_groups"][-1])
-            for position, value in zip(self._settings[at]["params"], groups[-1]["params"], strict=True):
-                self._added[str(position)] = f"{_ADDED}{numbers.get(id(value), f'at {position}')}"
-                self._added.setdefault(f"{_GROUP}{at}", _GROUP + self._added[str(position)])
+            self._name_parameters(at)
+            for first in self._settings[at]["params"][:1]:
+                self._added[f"{_GROUP}{at}"] = _GROUP + self._added[str(first)]
             self._restore()
             for group, loaded in zip(groups, optimizer.param_groups, strict=True):
                 group.update(loaded)

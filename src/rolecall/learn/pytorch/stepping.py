@@ -29,6 +29,7 @@ def step_tensors(
     lr: float,
     memory: Tensors | None,
     device: torch.device = CPU,
+    is_lightning: bool = False,
 ) -> Trained | None:
     """Return `params` after a step, with one copy of them; None if the module or the optimizer needs the real module.
 
@@ -50,7 +51,7 @@ def step_tensors(
     if stepper.is_custom:
         return None
     _set_gradients(parameters, gradient.values, copy=type(optimizer) is not SGD or device.type != "cpu")
-    resumed = Resumed(optimizer, memory)
+    resumed = Resumed(optimizer, memory, among=[*parameters.values()] if is_lightning else ())
     stepper.step()
     return Trained(Update(finish(gradient.buffers), gradient.samples, gradient.loss), resumed.state())
 
