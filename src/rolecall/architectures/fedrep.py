@@ -36,11 +36,17 @@ class Freeze(Objective):
 
     def on_start(self, net: Any, context: ObjectiveContext) -> None:
         for name, parameter in net.named_parameters():
-            parameter.requires_grad &= name not in self.names
+            if parameter.requires_grad and name in self.names:
+                parameter.register_post_accumulate_grad_hook(_drop_gradient)  # before the loop clips
+                parameter.requires_grad = False
 
     def adjust_gradients(self, parameters: Mapping[str, Any], context: ObjectiveContext) -> None:
         for name in parameters.keys() & self.names:
             parameters[name].grad = None
+
+
+def _drop_gradient(parameter: Any) -> None:
+    parameter.grad = None
 
 
 class FedRepTrainer(PersonalTrainer):

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 
 import rolecall as rc
-from rolecall.architectures import allreduce, dpsgd, fedavg, fedprox, fedrep, fedsgd, ps
+from rolecall.architectures import allreduce, ditto, dpsgd, fedavg, fedprox, fedrep, fedsgd, ps, scaffold
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import ArrayDataset, Objective, Scale, SignFlip, TorchModel
 from tests.architectures.options import lightning_wrapper
@@ -132,6 +132,51 @@ def test_momentum_that_was_saved_by_its_position_in_the_optimizer_is_resumed():
         params, memory = trained.update.params, trained.memory
         step(net, optimizer)
     assert_equal_weights(params.torch(), as_lightning(net))
+
+
+@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_batch_start"])
+def test_sgd_trains_a_layer_that_a_lightning_module_unfreezes(hook):
+    def unfreeze(self, *_):
+        self.net[0].requires_grad_(self.current_epoch >= 1)
+
+    net = make_layers()
+    net[0].requires_grad_(False)
+    model = TorchModel(as_lightning(net, **{hook: unfreeze}), exchange="*", momentum=0.9)
+    found = run(fedavg, model, rounds=2, epochs=3, lr=0.1, keep_optimizer=True)
+    optimizer = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
+    for epoch in [0, 1, 2] * 2:
+        net[0].requires_grad_(epoch >= 1)
+        step(net, optimizer)
+    assert_equal_weights(found, as_lightning(net))
+
+
+def test_fedrep_clips_only_the_part_that_it_trains_also_if_the_loop_unfreezes_the_other():
+    net = make_layers()
+    module = as_lightning(net, on_train_start=lambda self: self.requires_grad_(True))
+    model = TorchModel(module, local="net.2.*", optimizer=torch.optim.SGD, clip_norm=0.01)
+    app = fedrep.app(model, [(DATA, DATA)], rounds=1, head_epochs=1, lr=1.0)
+    found = rc.run_sync(app, engine="sim", seed=1).models["client1/trainer"].torch()
+    for part in net[2], net[:2]:
+        net.zero_grad()
+        cross_entropy(net(X), Y).backward()
+        assert nn.utils.clip_grad_norm_(part.parameters(), 0.01) > 0.01
+        torch.optim.SGD(part.parameters(), 1.0).step()
+    assert_equal_weights(found, module)
+
+
+@pytest.mark.parametrize("builder", [ditto, scaffold])
+def test_only_scaffold_warns_of_lbfgs(builder, caplog):
+    def train(net, loader, context):
+        def closure():
+            net.zero_grad()
+            (loss := cross_entropy(net(X), Y)).backward()
+            return loss
+
+        torch.optim.LBFGS(net.parameters(), context.lr, max_iter=2).step(closure)
+
+    forget_warnings()
+    run(builder, TorchModel(make_layers(), train=train), rounds=1)
+    assert ("With LBFGS" in caplog.text) == (builder is scaffold)
 
 
 @pytest.mark.parametrize("options", [{"mu": 1e-9}, {"mu": 0, "objective": Objective()}])

@@ -8,9 +8,10 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import diloco, dpsgd, fedavg, fedbuff, fedprox
+from rolecall.architectures import diloco, dpsgd, fedavg, fedbuff, fedprox, fedrep
 from rolecall.core.notices import forget_warnings
 from rolecall.learn import TorchModel
+from tests.architectures.options.lightning_wrapper import as_lightning
 
 pytestmark = pytest.mark.filterwarnings("ignore:Full backward hook", "ignore:Secure RNG")
 
@@ -37,18 +38,37 @@ def run(builder, model, **options):
     return rc.run_sync(builder.app(model, [DATA] * 2, test=DATA, rounds=1, lr=0.1, seed=1, **options), engine="sim")
 
 
-def test_accumulated_batches_make_the_step_of_plain_opacus():
+def make_model(loop, **options):
+    if loop == "built-in":
+        return TorchModel(make_net, optimizer=make_optimizer, loss="mse", **options)
+    module = as_lightning(
+        make_net(),
+        training_step=lambda self, batch, index: nn.functional.mse_loss(self(batch[0]), batch[1]),
+        configure_optimizers=lambda self: make_optimizer(self.parameters(), 0.1),
+    )
+    return TorchModel(module, **options | ({} if loop == "Lightning" else {"optimizer": make_optimizer}))
+
+
+def assert_equal_weights(found, net):
+    for value, expected in zip(found.values(), net.parameters(), strict=True):
+        assert value == pytest.approx(expected.detach().numpy(), abs=1e-6)
+
+
+LOOPS = pytest.mark.parametrize("loop", ["built-in", "Lightning", "Lightning with optimizer="])
+
+
+@LOOPS
+def test_accumulated_batches_make_the_step_of_plain_opacus(loop):
     net = make_net()
     optimizer = make_optimizer(net.parameters(), 0.1)
     for inputs, targets in zip(*(each.split(4) for each in DATA.tensors), strict=True):
         nn.functional.mse_loss(net(inputs), targets).backward()
     optimizer.step()
-    found = run(fedavg, TorchModel(make_net, optimizer=make_optimizer, loss="mse", accumulate=3), batch_size=4).final
-    for name, expected in net.named_parameters():
-        assert found[name] == pytest.approx(expected.detach().numpy(), abs=1e-6)
+    assert_equal_weights(run(fedavg, make_model(loop, accumulate=3), batch_size=4).final, net)
 
 
-def test_clip_norm_acts_after_opacus_and_before_the_proximal_term():
+@LOOPS
+def test_clip_norm_acts_after_opacus_and_before_the_proximal_term(loop):
     net = make_net()
     optimizer = make_optimizer(net.parameters(), 0.1)
     for _ in range(3):
@@ -59,10 +79,27 @@ def test_clip_norm_acts_after_opacus_and_before_the_proximal_term():
         for parameter in net.parameters():
             parameter.grad += 2.0 * (parameter.detach() - 0.3)
         optimizer.original_optimizer.step()
-    model = TorchModel(make_net, optimizer=make_optimizer, loss="mse", clip_norm=0.5)
-    found = run(fedprox, model, batch_size=12, epochs=3, mu=2.0).final
-    for name, expected in net.named_parameters():
-        assert found[name] == pytest.approx(expected.detach().numpy(), abs=1e-6)
+    assert_equal_weights(run(fedprox, make_model(loop, clip_norm=0.5), batch_size=12, epochs=3, mu=2.0).final, net)
+
+
+@pytest.mark.parametrize("is_lightning", [False, True])
+def test_bounds_for_each_layer_are_refused_while_some_layers_are_frozen(is_lightning):
+    from opacus import GradSampleModule
+    from opacus.optimizers import DPPerLayerOptimizer
+
+    def per_layer(parameters, lr):
+        settings = {"noise_multiplier": 0, "max_grad_norm": [5, 5, 0.01, 0.01], "expected_batch_size": 12}
+        return DPPerLayerOptimizer(torch.optim.SGD(parameters, lr), **settings)
+
+    def train(builder):
+        net = GradSampleModule(nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2)))
+        model = TorchModel(as_lightning(net) if is_lightning else net, optimizer=per_layer, local="*.1.*")
+        data = TensorDataset(X, (X[:, 0] > 0).long())
+        return rc.run_sync(builder.app(model, [(data, data)], rounds=1), engine="sim", seed=1)
+
+    assert train(fedavg).status == "ok"
+    with pytest.raises(rc.errors.RolecallError, match="4 bounds, but 2 of its parameters are trainable"):
+        train(fedrep)
 
 
 def test_clip_norm_ignores_the_raw_gradients_of_layers_that_opacus_does_not_train():

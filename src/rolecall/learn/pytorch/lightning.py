@@ -7,7 +7,7 @@ import math
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import cache
 from importlib import import_module
@@ -25,7 +25,7 @@ from rolecall.learn.metrics import as_number
 from rolecall.learn.model import NO_TENSORS, TrainingContext
 from rolecall.learn.pytorch.devices import CPU
 from rolecall.learn.pytorch.frozen_weights import compute_checksums
-from rolecall.learn.pytorch.lightning_optimizers import Optimization
+from rolecall.learn.pytorch.lightning_optimizers import Optimization, PrivateSteps
 from rolecall.learn.pytorch.loaders import EpochSampler
 from rolecall.learn.pytorch.opacus_noise import require_plain_gradients
 from rolecall.learn.pytorch.optimizers import OptimizerFactory, Stepper, require_plain_steps
@@ -112,9 +112,16 @@ class Training:
             module, self._optimizer, context.lr, keep=self._keep_optimizer, memory=self._memory, by_steps=self._by_steps
         )
         sums: list[list[int]] = []
-        hooks: dict[str, Any] = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
+        hooks: dict[str, Any] = {
+            "on_train_start": optimization.start,
+            "on_train_batch_start": optimization.start_batch,
+            "on_before_backward": optimization.add_unfrozen,
+        }
         hooks |= dict.fromkeys(("on_fit_start", "on_train_epoch_end"), lambda *_: sums.append(_sum_averaged(module)))
-        measured = _fit(module, loader, context, self._technique, hooks, by_steps=self._by_steps)
+        with ExitStack() as stack:
+            private = PrivateSteps(self._technique, stack)
+            for_opacus = {"on_train_start": private.start, "on_before_backward": private.restore_scale}
+            measured = _fit(module, loader, context, self._technique, [hooks, for_opacus], by_steps=self._by_steps)
         _warn_of_short_rounds(module, context.epochs, is_undone=_sum_averaged(module) == sums[0] != sums[-1])
         optimization.report_schedule(context.round)
         optimization.report_idle()
@@ -159,7 +166,7 @@ def _fit(
     loader: DataLoader[Any],
     context: TrainingContext,
     technique: Technique,
-    hooks: Mapping[str, Any],
+    hooks: list[Mapping[str, Any]],
     *,
     by_steps: bool,
 ) -> dict[str, float]:
@@ -177,7 +184,7 @@ def _fit(
             module,
             context.device,
             technique,
-            hooks=[measuring, hooks],
+            hooks=[measuring, *hooks],
             max_epochs=context.epochs,
             limit_val_batches=0,
             gradient_clip_val=technique.clip_norm,
@@ -263,7 +270,7 @@ def compute_gradients(
         problem = f"{name}.configure_gradient_clipping clips each worker's gradient, not their mean"
         warn_once(f"{problem}. To clip the mean, give TorchModel clip_norm= instead.")
     unclipped = technique._replace(clip_norm=None)  # the mean gradient is clipped
-    measured = _fit(module, loader, context, unclipped, {}, by_steps=True)
+    measured = _fit(module, loader, context, unclipped, [], by_steps=True)
     if compute_checksums(trained) != before:
         problem = f"a step or hook of {name} changes parameters, and this architecture exchanges gradients"
         raise ConfigError("TorchModel", problem, hint=_MAKE_OWN_STEPS)

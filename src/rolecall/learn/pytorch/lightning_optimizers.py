@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from typing import Any, Final
 
 from rolecall.core.errors import ConfigError
@@ -11,8 +13,10 @@ from rolecall.core.tensors import Tensors
 from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch.combined_optimizer import make_combined
 from rolecall.learn.pytorch.frozen_weights import compute_checksums
+from rolecall.learn.pytorch.opacus_noise import after_noise, is_opacus_optimizer, require_matching_bounds
 from rolecall.learn.pytorch.optimizers import SGD, OptimizerFactory, Resumed, undo_freezing
 from rolecall.learn.pytorch.schedules import ResumedSchedule
+from rolecall.learn.pytorch.technique import Technique
 
 _SCHEDULE_BY_ROUND: Final = "Give TorchModel optimizer=, and the builder a function of the round as lr="
 
@@ -53,6 +57,7 @@ class Optimization:
         self._first_rates: list[tuple[dict[str, Any], float]] = []
         self._trained_at_start: set[int] = set()
         self._first_sums: list[list[int]] = []
+        self._left_out: list[Any] = []  # the frozen parameters, which the built-in SGD does not take
         vars(module)["configure_optimizers"] = self._configure
 
     def _configure(self) -> Any:
@@ -66,7 +71,10 @@ class Optimization:
             if not self._module.automatic_optimization and getattr(make, "func", None) is make_combined:
                 make = make.args[0]  # its `training_step` steps each by itself
             optimizer = make([*self._module.parameters()], self._lr)
-            return optimizer.to_torch() if isinstance(optimizer, SGD) else optimizer
+            if not isinstance(optimizer, SGD):
+                return optimizer
+            self._left_out = [each for each in self._module.parameters() if not each.requires_grad]
+            return optimizer.to_torch()
         trainer = self._module.trainer
         self._module.trainer = None
         try:
@@ -123,6 +131,19 @@ class Optimization:
             return
         raise ConfigError("TorchModel", f"{self._name}'s scheduler {problem}", hint=_SCHEDULE_BY_ROUND)
 
+    def start_batch(self, trainer: Any, *_: Any) -> None:
+        """Prepare for a batch, before the module's own hook."""
+        self.add_unfrozen(trainer)
+        self.note_rate(trainer)
+
+    def add_unfrozen(self, trainer: Any, *_: Any) -> None:
+        """Give the built-in SGD what has been unfrozen since, unless a callback has added it with its own rate."""
+        if any(each.requires_grad for each in self._left_out):
+            optimizer, held = trainer.optimizers[0], _find_trained(trainer)
+            if found := [each for each in self._left_out if each.requires_grad and id(each) not in held]:
+                optimizer.add_param_group(optimizer.param_groups[0] | {"params": found})
+            self._left_out = [each for each in self._left_out if not each.requires_grad]
+
     def note_rate(self, trainer: Any, *_: Any) -> None:
         """Note whether the next batch is trained with a learning rate above 0, and the rates of the first."""
         groups = [group for each in trainer.optimizers for group in each.param_groups]
@@ -175,6 +196,33 @@ class Optimization:
         for each in self._resumed:
             state |= each.state()
         return state
+
+
+class PrivateSteps:
+    """Apply `clip_norm` and `accumulate` to Opacus's optimizer as the built-in loop does, until `stack` closes.
+
+    Lightning clips before Opacus replaces the gradients, and both divide by the number of accumulated batches.
+    """
+
+    def __init__(self, technique: Technique, stack: ExitStack) -> None:
+        self._technique, self._stack = technique, stack
+        self._scale = 1
+
+    def start(self, trainer: Any, *_: Any) -> None:
+        """Move the clipping behind the noise."""
+        for optimizer in filter(is_opacus_optimizer, trainer.optimizers):
+            require_matching_bounds(optimizer)
+            self._scale, trainer.gradient_clip_val = self._technique.accumulate, None
+            if self._technique.clip_norm is not None:
+                self._stack.enter_context(after_noise(optimizer, partial(self._clip, optimizer)))
+
+    def _clip(self, optimizer: Any) -> None:
+        self._technique.clip(optimizer.params)
+
+    def restore_scale(self, trainer: Any, module: Any, loss: Any) -> None:
+        """Undo Lightning's division, so that each sample's gradient is clipped at its true size."""
+        if self._scale != 1:
+            loss.register_hook(lambda gradient: gradient * self._scale)
 
 
 def _list_trained(optimizer: Any) -> list[Any]:

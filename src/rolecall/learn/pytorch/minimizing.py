@@ -61,7 +61,7 @@ class Minimization:
         is_own_loop: bool = False,
     ) -> None:
         self._objectives = objectives
-        self._proximal = ProximalTerm()
+        self._proximal, self.has_proximal_term = ProximalTerm(), bool(mu)
         vars(self._proximal)["mu"] = mu  # not checked: `train` takes any value
         self._net = net
         self._earlier_hooks: list[tuple[dict[int, Any], set[int]]] = []

@@ -36,7 +36,16 @@ def list_private_parameters(optimizer: Any) -> list[torch.Tensor] | None:
     if any(kind.__name__.endswith("FastGradientClipping") for kind in type(optimizer).__mro__):
         problem = "ghost clipping needs Opacus's own loss, so the built-in loop would not clip at all"
         raise ConfigError("optimizer", problem, hint="Call make_private in train=, or use a plain DPOptimizer")
+    require_matching_bounds(optimizer)
     return [*optimizer.params]
+
+
+def require_matching_bounds(optimizer: Any) -> None:
+    """Raise `ConfigError` if a `DPPerLayerOptimizer` would clip a parameter with the bound of another."""
+    if (bounds := getattr(optimizer, "max_grad_norms", None)) is not None and len(bounds) != len(optimizer.params):
+        problem = f"Opacus has {len(bounds)} bounds, but {len(optimizer.params)} of its parameters are trainable"
+        hint = "It pairs them by position, so give one max_grad_norm for all where layers are frozen, as in fedrep"
+        raise ConfigError("optimizer", problem, hint=hint)
 
 
 @contextmanager

@@ -468,7 +468,8 @@ class Steering:
 
     def warn_of_optimizer(self, optimizer: object) -> None:
         """Warn of an optimizer with which the corrections do not have their effect."""
-        if self._added and isinstance(optimizer, torch.optim.LBFGS):
+        is_anchored = self.minimization is not None and self.minimization.has_proximal_term  # as Ditto's control is
+        if self._added and not is_anchored and isinstance(optimizer, torch.optim.LBFGS):
             warn_once("With LBFGS, SCAFFOLD may not converge. Use feddyn, or a first-order optimizer.")
         if self.minimization is not None and self.minimization.has_terms:
             groups = (group for part in _list_parts(optimizer) for group in getattr(part, "param_groups", ()))
