@@ -79,3 +79,18 @@ def test_center_with_a_deadline_stops_waiting_when_all_workers_are_lost():
                 await sim.finished()
 
     rc.simulate(main, seed=1, threads="inline")
+
+
+def test_a_center_that_catches_up_keeps_its_verdict_on_early_stopping():
+    app = build(clients=32, rounds=8, tau=2, test_every=2, devices=[0.1, 0.05, 0.2, 0.02], early_stopping=3)
+
+    async def main():
+        async with rc.simulation(rc.with_policy(app, "rerun")) as sim:
+            for number in range(1, 21):
+                sim.at(5).crash(f"node{number}", for_s=8)
+            with anyio.fail_after(60):
+                return await sim.finished()
+
+    history = rc.simulate(main, seed=1, threads="inline")
+    assert "center" in dict(list_logged(history, "caught_up"))
+    assert [round for round, _ in history.curve("stopping_score")] == [2, 4, 6, 8]
