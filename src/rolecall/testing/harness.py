@@ -122,7 +122,7 @@ class Simulation:
         catch_up()  # with the modules that the roles have imported
         run = self._run = RunState(
             self._deployed, [self._record, *self._observers], verify_messages=self._verify_messages, stop=self._stop,
-            states=self._states,
+            states=self._states, is_script=True,
         )  # fmt: skip
         run.cache.trace = self._timeline
         record, nodes = RECORD.get(), first_nodes(self._deployed.app)

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 import rolecall as rc
-from rolecall.architectures import fedavg
+from rolecall.architectures import allreduce, fedavg, wagma
 from rolecall.learn import LogisticRegression
 
 
@@ -76,3 +76,21 @@ def test_a_node_that_is_restarted_during_an_isolation_joins_when_that_ends(how):
     history, end_s = run(rc.with_policy(COUNTERS, "rerun"), faults)
     assert history.states["a/counter"] == Progress(6, 15)
     assert end_s < 25 and history.failures[-1].restarts == 1
+
+
+@pytest.mark.parametrize(("builder", "options"), [(wagma, {"tau": 2}), (allreduce, {})])
+def test_rolling_restarts_that_delay_the_end_get_a_warning_whose_advice_works(builder, options, caplog):
+    def find_end_s(**recovery):
+        app = builder.app(LogisticRegression, "digits", clients=8, rounds=2, devices=[0.1, 0.05], seed=1, **options)
+
+        async def main():
+            async with rc.simulation(rc.with_policy(app, "rerun", **recovery)) as sim:
+                for number in range(12):
+                    sim.at(1.0 + 2 * number).crash(f"node{number % 7 + 2}", for_s=3)
+                assert (await sim.finished()).final is not None
+                return sim.time_s
+
+        return rc.simulate(main, seed=1, threads="inline")
+
+    assert find_end_s(at_limit="resign") < 10 and "at_limit" not in caplog.text
+    assert find_end_s() > 25 and caplog.text.count('at_limit="resign"') == 1

@@ -123,6 +123,9 @@ class Supervisor:
             elif role not in self.outages:
                 is_awaited = role in self._places.mains or role in self._started or not self._run.tolerates(role)
                 outages.append(Outage(role, node, cause, why, failure, is_awaited))
+        if not self._run.routines and self._holds_up_end(outages) and self._holds_up_end(self.outages.values()):
+            problem = "the work is done, but the run ends only when all roles that it needs are up at the same time"
+            self._run.warn_once(node, f'{problem}. To end without the lost ones, give with_policy at_limit="resign"')
         for outage in outages:
             self.outages[outage.role] = outage
             self.awaited_count += outage.is_awaited
@@ -130,6 +133,9 @@ class Supervisor:
         if outages:
             self._tasks.start_soon(self._recover, outages, name=f"restart roles of {node}")
         return others
+
+    def _holds_up_end(self, outages: Iterable[Outage]) -> bool:
+        return any(outage.is_awaited and outage.role not in self._started for outage in outages)
 
     def note_return(self, node: str, roles: list[RoleId]) -> None:
         """Record that roles are ready on a node, whether the supervisor or an operator started the node."""
