@@ -37,7 +37,7 @@ class Freeze(Objective):
     def on_start(self, net: Any, context: ObjectiveContext) -> None:
         for name, parameter in net.named_parameters():
             if parameter.requires_grad and name in self.names:
-                parameter.register_post_accumulate_grad_hook(_drop_gradient)  # before the loop clips
+                parameter.register_post_accumulate_grad_hook(_zero_gradient)  # or the loop would clip with it
                 parameter.requires_grad = False
 
     def adjust_gradients(self, parameters: Mapping[str, Any], context: ObjectiveContext) -> None:
@@ -45,8 +45,9 @@ class Freeze(Objective):
             parameters[name].grad = None
 
 
-def _drop_gradient(parameter: Any) -> None:
-    parameter.grad = None
+def _zero_gradient(parameter: Any) -> None:
+    if parameter.grad is not None:
+        parameter.grad.zero_()
 
 
 class FedRepTrainer(PersonalTrainer):

@@ -87,7 +87,7 @@ class InEvenRounds(Objective):
         next(net.parameters()).requires_grad_(context.round % 2 == 0)
 
 
-@pytest.mark.parametrize("options", [{}, {"optimizer": of_trainable}], ids=["its own", "replaced"])
+@pytest.mark.parametrize("options", [{}, {"optimizer": of_trainable}, {"momentum": 0.9}], ids=["own", "given", "sgd"])
 def test_also_if_its_optimizer_has_a_layer_in_some_rounds_only(options):
     net = make_layers()
     net[0].requires_grad_(False)
@@ -101,11 +101,12 @@ def test_also_if_its_optimizer_has_a_layer_in_some_rounds_only(options):
     assert_equal_weights(found, as_lightning(net))
 
 
-@pytest.mark.parametrize("options", [{}, {"optimizer": of_trainable}, {"optimizer": of_trainable, "clip_norm": 1e6}])
-def test_training_and_applied_gradients_of_a_lightning_module_share_their_momentum(options):
+@pytest.mark.parametrize("clip_norm", [None, 1e6])
+@pytest.mark.parametrize("options", [{}, {"optimizer": of_trainable}, {"momentum": 0.9}], ids=["own", "given", "sgd"])
+def test_training_and_applied_gradients_of_a_lightning_module_share_their_momentum(options, clip_norm):
     net = make_layers()
     net[0].requires_grad_(False)
-    model = TorchModel(as_lightning(copy.deepcopy(net)), **options)
+    model = TorchModel(as_lightning(copy.deepcopy(net)), clip_norm=clip_norm, **options)
     params, memory = model.parameters(), None
     for _ in range(2):
         trained = model.train(params, DATA, lr=0.1, keep_optimizer=True, memory=memory)
@@ -134,15 +135,50 @@ def test_momentum_that_was_saved_by_its_position_in_the_optimizer_is_resumed():
     assert_equal_weights(params.torch(), as_lightning(net))
 
 
-@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_batch_start"])
-def test_sgd_trains_a_layer_that_a_lightning_module_unfreezes(hook):
-    def unfreeze(self, *_):
-        self.net[0].requires_grad_(self.current_epoch >= 1)
+class WithoutGroups:
+    def __init__(self, parameters, lr):
+        inner = of_trainable(parameters, lr)
+        for name in "step", "zero_grad", "state_dict", "load_state_dict":
+            setattr(self, name, getattr(inner, name))
+
+
+class WithoutPositions(torch.optim.SGD):
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, lr, momentum=0.9)
+
+    def state_dict(self):
+        return super().state_dict() | {"param_groups": [{}]}
+
+    def load_state_dict(self, state_dict):
+        super().load_state_dict(super().state_dict() | {"state": state_dict["state"]})
+
+
+@pytest.mark.parametrize(
+    ("builder", "optimizer", "options"),
+    [(fedsgd, WithoutGroups, {}), (fedavg, WithoutPositions, {"keep_optimizer": True})],
+)
+def test_an_optimizer_that_does_not_tell_its_parameters_keeps_its_state_by_position(builder, optimizer, options):
+    net = make_layers()
+    found = run(builder, TorchModel(as_lightning(net), optimizer=optimizer), rounds=3, lr=0.1, **options)
+    plain = of_trainable(net.parameters(), 0.1)
+    for _ in range(3):
+        step(net, plain)
+    assert_equal_weights(found, as_lightning(net))
+
+
+def test_sgd_warns_of_a_layer_that_a_lightning_module_unfreezes_and_the_advice_works(caplog):
+    def train(**options):
+        forget_warnings()
+        module = as_lightning(net, on_train_epoch_start=lambda self: self.net[0].requires_grad_(self.current_epoch > 0))
+        model = TorchModel(module, exchange="*", momentum=0.9, **options)
+        return run(fedavg, model, rounds=2, epochs=3, lr=0.1, keep_optimizer=True)
 
     net = make_layers()
     net[0].requires_grad_(False)
-    model = TorchModel(as_lightning(net, **{hook: unfreeze}), exchange="*", momentum=0.9)
-    found = run(fedavg, model, rounds=2, epochs=3, lr=0.1, keep_optimizer=True)
+    found = train(optimizer=torch.optim.SGD)
+    assert "has unfrozen" not in caplog.text
+    assert train()["net.0.weight"].equal(net[0].weight)
+    assert "has unfrozen 'net.0.weight'" in caplog.text and "optimizer=torch.optim.SGD" in caplog.text
     optimizer = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
     for epoch in [0, 1, 2] * 2:
         net[0].requires_grad_(epoch >= 1)
@@ -152,7 +188,11 @@ def test_sgd_trains_a_layer_that_a_lightning_module_unfreezes(hook):
 
 def test_fedrep_clips_only_the_part_that_it_trains_also_if_the_loop_unfreezes_the_other():
     net = make_layers()
-    module = as_lightning(net, on_train_start=lambda self: self.requires_grad_(True))
+    module = as_lightning(
+        net,
+        on_train_start=lambda self: self.requires_grad_(True),
+        on_after_backward=lambda self: self.log("norm", sum(each.grad.norm() for each in self.parameters())),
+    )
     model = TorchModel(module, local="net.2.*", optimizer=torch.optim.SGD, clip_norm=0.01)
     app = fedrep.app(model, [(DATA, DATA)], rounds=1, head_epochs=1, lr=1.0)
     found = rc.run_sync(app, engine="sim", seed=1).models["client1/trainer"].torch()

@@ -41,10 +41,15 @@ def run(builder, model, **options):
 def make_model(loop, **options):
     if loop == "built-in":
         return TorchModel(make_net, optimizer=make_optimizer, loss="mse", **options)
+
+    def clip(self, optimizer, gradient_clip_val, gradient_clip_algorithm):
+        nn.utils.clip_grad_norm_(self.parameters(), gradient_clip_val)
+
     module = as_lightning(
         make_net(),
         training_step=lambda self, batch, index: nn.functional.mse_loss(self(batch[0]), batch[1]),
         configure_optimizers=lambda self: make_optimizer(self.parameters(), 0.1),
+        **({"configure_gradient_clipping": clip} if "clip_norm" in options else {}),
     )
     return TorchModel(module, **options | ({} if loop == "Lightning" else {"optimizer": make_optimizer}))
 
@@ -83,21 +88,21 @@ def test_clip_norm_acts_after_opacus_and_before_the_proximal_term(loop):
 
 
 @pytest.mark.parametrize("is_lightning", [False, True])
-def test_bounds_for_each_layer_are_refused_while_some_layers_are_frozen(is_lightning):
+def test_unequal_bounds_for_each_layer_are_refused_while_some_layers_are_frozen(is_lightning):
     from opacus import GradSampleModule
     from opacus.optimizers import DPPerLayerOptimizer
 
-    def per_layer(parameters, lr):
-        settings = {"noise_multiplier": 0, "max_grad_norm": [5, 5, 0.01, 0.01], "expected_batch_size": 12}
-        return DPPerLayerOptimizer(torch.optim.SGD(parameters, lr), **settings)
+    def train(builder, bounds=(5, 5, 0.01, 0.01)):
+        def per_layer(parameters, lr):
+            settings = {"noise_multiplier": 0, "max_grad_norm": [*bounds], "expected_batch_size": 12}
+            return DPPerLayerOptimizer(torch.optim.SGD(parameters, lr), **settings)
 
-    def train(builder):
         net = GradSampleModule(nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2)))
         model = TorchModel(as_lightning(net) if is_lightning else net, optimizer=per_layer, local="*.1.*")
         data = TensorDataset(X, (X[:, 0] > 0).long())
         return rc.run_sync(builder.app(model, [(data, data)], rounds=1), engine="sim", seed=1)
 
-    assert train(fedavg).status == "ok"
+    assert train(fedavg).status == train(fedrep, [0.5] * 4).status == "ok"
     with pytest.raises(rc.errors.RolecallError, match="4 bounds, but 2 of its parameters are trainable"):
         train(fedrep)
 

@@ -125,7 +125,8 @@ class Supervisor:
                 outages.append(Outage(role, node, cause, why, failure, is_awaited))
         if not self._run.routines and self._holds_up_end(outages) and self._holds_up_end(self.outages.values()):
             problem = "the work is done, but the run ends only when all roles that it needs are up at the same time"
-            self._run.warn_once(node, f'{problem}. To end without the lost ones, give with_policy at_limit="resign"')
+            cure = 'To end without the lost ones, use rc.with_policy(app, ..., at_limit="resign")'
+            self._run.warn_once(node, f"{problem}. {cure}")
         for outage in outages:
             self.outages[outage.role] = outage
             self.awaited_count += outage.is_awaited

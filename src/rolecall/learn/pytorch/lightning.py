@@ -112,11 +112,7 @@ class Training:
             module, self._optimizer, context.lr, keep=self._keep_optimizer, memory=self._memory, by_steps=self._by_steps
         )
         sums: list[list[int]] = []
-        hooks: dict[str, Any] = {
-            "on_train_start": optimization.start,
-            "on_train_batch_start": optimization.start_batch,
-            "on_before_backward": optimization.add_unfrozen,
-        }
+        hooks: dict[str, Any] = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
         hooks |= dict.fromkeys(("on_fit_start", "on_train_epoch_end"), lambda *_: sums.append(_sum_averaged(module)))
         with ExitStack() as stack:
             private = PrivateSteps(self._technique, stack)
@@ -125,6 +121,7 @@ class Training:
         _warn_of_short_rounds(module, context.epochs, is_undone=_sum_averaged(module) == sums[0] != sums[-1])
         optimization.report_schedule(context.round)
         optimization.report_idle()
+        optimization.report_left_out()
         if callback := _find_callback(module, "BaseFinetuning"):
             optimization.report_finetuning(type(callback).__name__, context.epochs)
         self.state = optimization.state()

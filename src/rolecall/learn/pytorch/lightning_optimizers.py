@@ -57,7 +57,7 @@ class Optimization:
         self._first_rates: list[tuple[dict[str, Any], float]] = []
         self._trained_at_start: set[int] = set()
         self._first_sums: list[list[int]] = []
-        self._left_out: list[Any] = []  # the frozen parameters, which the built-in SGD does not take
+        self._left_out: dict[str, Any] = {}  # the frozen parameters, which the built-in SGD does not take
         vars(module)["configure_optimizers"] = self._configure
 
     def _configure(self) -> Any:
@@ -73,7 +73,7 @@ class Optimization:
             optimizer = make([*self._module.parameters()], self._lr)
             if not isinstance(optimizer, SGD):
                 return optimizer
-            self._left_out = [each for each in self._module.parameters() if not each.requires_grad]
+            self._left_out = {name: each for name, each in self._module.named_parameters() if not each.requires_grad}
             return optimizer.to_torch()
         trainer = self._module.trainer
         self._module.trainer = None
@@ -131,19 +131,6 @@ class Optimization:
             return
         raise ConfigError("TorchModel", f"{self._name}'s scheduler {problem}", hint=_SCHEDULE_BY_ROUND)
 
-    def start_batch(self, trainer: Any, *_: Any) -> None:
-        """Prepare for a batch, before the module's own hook."""
-        self.add_unfrozen(trainer)
-        self.note_rate(trainer)
-
-    def add_unfrozen(self, trainer: Any, *_: Any) -> None:
-        """Give the built-in SGD what has been unfrozen since, unless a callback has added it with its own rate."""
-        if any(each.requires_grad for each in self._left_out):
-            optimizer, held = trainer.optimizers[0], _find_trained(trainer)
-            if found := [each for each in self._left_out if each.requires_grad and id(each) not in held]:
-                optimizer.add_param_group(optimizer.param_groups[0] | {"params": found})
-            self._left_out = [each for each in self._left_out if not each.requires_grad]
-
     def note_rate(self, trainer: Any, *_: Any) -> None:
         """Note whether the next batch is trained with a learning rate above 0, and the rates of the first."""
         groups = [group for each in trainer.optimizers for group in each.param_groups]
@@ -183,6 +170,16 @@ class Optimization:
             cure = "If they decide when it steps, raise local_steps"
             warn_once(f"{problem}. `batch_idx` and `global_step` restart in each round. {cure}.")
 
+    def report_left_out(self) -> None:
+        """After a round, warn of a parameter that has got gradients, and that the built-in SGD has not stepped."""
+        if found := [name for name, each in self._left_out.items() if each.grad is not None]:
+            held = {id(each) for group in self._module.trainer.optimizers[0].param_groups for each in group["params"]}
+            for name in [name for name in found if id(self._left_out[name]) not in held][:1]:
+                problem = f"{self._name} has unfrozen {name!r}, but optimizer='sgd' takes only what trains at the start"
+                warn_once(
+                    f"{problem}. To train it, give TorchModel optimizer=torch.optim.SGD, and name it in exchange=."
+                )
+
     def report_finetuning(self, callback: str, epochs: int) -> None:
         """After a round, warn if the finetuning callback has had no effect, which it then has in no round."""
         if _find_trained(self._module.trainer) <= self._trained_at_start:
@@ -209,10 +206,10 @@ class PrivateSteps:
         self._scale = 1
 
     def start(self, trainer: Any, *_: Any) -> None:
-        """Move the clipping behind the noise."""
+        """Clip after the noise; Lightning's own clipping is overwritten."""
         for optimizer in filter(is_opacus_optimizer, trainer.optimizers):
             require_matching_bounds(optimizer)
-            self._scale, trainer.gradient_clip_val = self._technique.accumulate, None
+            self._scale = self._technique.accumulate
             if self._technique.clip_norm is not None:
                 self._stack.enter_context(after_noise(optimizer, partial(self._clip, optimizer)))
 

@@ -141,7 +141,7 @@ class Minimization:
     def undo_freezing(self) -> Iterator[None]:
         """Unfreeze what `on_start` has frozen while an optimizer is made, since that may leave out frozen parameters.
 
-        An optimizer's state is kept by position, so it needs the same parameters in each round.
+        The objective may unfreeze it again, and the built-in loop keeps an optimizer's state by position.
         """
         frozen = [each for each in self.frozen_by_objectives if not each.requires_grad]
         for parameter in frozen:

@@ -42,7 +42,8 @@ def list_private_parameters(optimizer: Any) -> list[torch.Tensor] | None:
 
 def require_matching_bounds(optimizer: Any) -> None:
     """Raise `ConfigError` if a `DPPerLayerOptimizer` would clip a parameter with the bound of another."""
-    if (bounds := getattr(optimizer, "max_grad_norms", None)) is not None and len(bounds) != len(optimizer.params):
+    bounds = getattr(optimizer, "max_grad_norms", ())
+    if len(set(map(float, bounds))) > 1 and len(bounds) != len(optimizer.params):
         problem = f"Opacus has {len(bounds)} bounds, but {len(optimizer.params)} of its parameters are trainable"
         hint = "It pairs them by position, so give one max_grad_norm for all where layers are frozen, as in fedrep"
         raise ConfigError("optimizer", problem, hint=hint)

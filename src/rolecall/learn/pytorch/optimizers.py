@@ -68,21 +68,21 @@ class SGD:
     """Stochastic gradient descent with momentum: bit for bit `torch.optim.SGD`, in half its time a step."""
 
     def __init__(self, parameters: Parameters, lr: float, *, momentum: float = 0.0, weight_decay: float = 0.0) -> None:
-        self._parameters = [parameter for parameter in parameters if parameter.requires_grad]
+        self.parameters = [parameter for parameter in parameters if parameter.requires_grad]
         self._lr, self._momentum, self._weight_decay = lr, momentum, weight_decay
         self._velocities: dict[int, torch.Tensor] = {}
 
     def to_torch(self) -> torch.optim.SGD:
         """Return a new `torch.optim.SGD` with the same parameters and settings."""
-        return torch.optim.SGD(self._parameters, self._lr, momentum=self._momentum, weight_decay=self._weight_decay)
+        return torch.optim.SGD(self.parameters, self._lr, momentum=self._momentum, weight_decay=self._weight_decay)
 
     def zero_grad(self) -> None:
-        for parameter in self._parameters:
+        for parameter in self.parameters:
             parameter.grad = None
 
     def step(self) -> None:
         with torch.set_grad_enabled(False):
-            for at, parameter in enumerate(self._parameters):
+            for at, parameter in enumerate(self.parameters):
                 if (gradient := parameter.grad) is not None:
                     parameter.add_(self._direction(at, parameter, gradient), alpha=-self._lr)
 
@@ -100,7 +100,7 @@ class SGD:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         state = state_dict["state"].items()
-        self._velocities = {at: entry["momentum_buffer"].to(self._parameters[at]) for at, entry in state}
+        self._velocities = {at: entry["momentum_buffer"].to(self.parameters[at]) for at, entry in state}
 
 
 def optimizer_factory(
@@ -468,8 +468,9 @@ class Steering:
 
     def warn_of_optimizer(self, optimizer: object) -> None:
         """Warn of an optimizer with which the corrections do not have their effect."""
-        is_anchored = self.minimization is not None and self.minimization.has_proximal_term  # as Ditto's control is
-        if self._added and not is_anchored and isinstance(optimizer, torch.optim.LBFGS):
+        # Ditto has a control too, but it only moves the center of a proximal term.
+        is_proximal = self.minimization is not None and self.minimization.has_proximal_term
+        if self._added and not is_proximal and isinstance(optimizer, torch.optim.LBFGS):
             warn_once("With LBFGS, SCAFFOLD may not converge. Use feddyn, or a first-order optimizer.")
         if self.minimization is not None and self.minimization.has_terms:
             groups = (group for part in _list_parts(optimizer) for group in getattr(part, "param_groups", ()))
@@ -603,16 +604,19 @@ class Resumed:
         self._added: dict[str, str] = {}  # for a position, its name in the memory if that is another
         self._waiting: dict[str, torch.Tensor] = {}  # the state of what the optimizer does not have at present
         self._numbers = {id(value): at for at, value in enumerate(among)}
-        for at in range(len(self._settings) if among else 0):
-            self._name_parameters(at)
+        if among:
+            self._name_parameters()
         if memory:
             own = ((name, value) for name, value in copy_values(memory).items() if name.startswith(self._prefix))
             self._waiting = {name.removeprefix(self._prefix): value for name, value in own}
             self._restore()
 
-    def _name_parameters(self, group: int) -> None:
-        parameters = cast(Any, self._optimizer).param_groups[group]["params"]
-        for position, value in zip(self._settings[group]["params"], parameters, strict=True):
+    def _name_parameters(self) -> None:
+        """Name the state after the module's parameters, if the optimizer tells which of them a position holds."""
+        held = dict(enumerate(self._optimizer.parameters)) if isinstance(self._optimizer, SGD) else {}
+        for saved, group in zip(self._settings, getattr(self._optimizer, "param_groups", ()), strict=False):
+            held.update(zip(saved.get("params", ()), group["params"], strict=False))
+        for position, value in held.items():
             self._added[str(position)] = f"{_ADDED}{self._numbers.get(id(value), f'at {position}')}"
 
     def follow_added_groups(self) -> None:
@@ -624,7 +628,7 @@ class Resumed:
             add(param_group)
             groups, at = optimizer.param_groups, len(self._settings)
             self._settings.append(optimizer.state_dict()["param_groups"][-1])
-            self._name_parameters(at)
+            self._name_parameters()
             for first in self._settings[at]["params"][:1]:
                 self._added[f"{_GROUP}{at}"] = _GROUP + self._added[str(first)]
             self._restore()

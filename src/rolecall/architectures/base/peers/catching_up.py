@@ -194,8 +194,9 @@ class RejoiningReplica(Replica):
         """Load the model and state that another peer's `describe_model` returned."""
         state = self.state
         state.params = found.params
+        # A judge keeps its own verdict if that is newer, since the others wait for it.
         if found.stopping is not None and (state.stopping is None or found.stopping.round >= state.stopping.round):
-            state.stopping = found.stopping  # a judge's own verdict is newer, and the others wait for it
+            state.stopping = found.stopping
         if self.shares_optimizer:
             state.memory = found.memory | split_memory(state.memory)[0]
         elif state.memory and found.round > 2 * self.model_round:  # early momentum would throw a late model off
