@@ -42,8 +42,8 @@ def progress(config: bytes) -> int:
 def sleep(config: bytes) -> int:
     """Go on until it is ended, with a process that it has started."""
     child = subprocess.Popen(["sleep", "1000"])
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # before the test hears of it
     print(child.pid, flush=True)  # noqa: T201
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     while True:
         time.sleep(1)
 
