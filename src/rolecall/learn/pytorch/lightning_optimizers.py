@@ -172,13 +172,12 @@ class Optimization:
 
     def report_left_out(self) -> None:
         """After a round, warn of a parameter that has got gradients, and that the built-in SGD has not stepped."""
-        if found := [name for name, each in self._left_out.items() if each.grad is not None]:
-            held = {id(each) for group in self._module.trainer.optimizers[0].param_groups for each in group["params"]}
-            for name in [name for name in found if id(self._left_out[name]) not in held][:1]:
-                problem = f"{self._name} has unfrozen {name!r}, but optimizer='sgd' takes only what trains at the start"
-                warn_once(
-                    f"{problem}. To train it, give TorchModel optimizer=torch.optim.SGD, and name it in exchange=."
-                )
+        if not self._left_out:
+            return
+        held = {id(each) for group in self._module.trainer.optimizers[0].param_groups for each in group["params"]}
+        if found := [name for name, each in self._left_out.items() if each.grad is not None and id(each) not in held]:
+            problem = f"{self._name} has unfrozen {found[0]!r}, but optimizer='sgd' takes only what trains at the start"
+            warn_once(f"{problem}. To train it, give TorchModel optimizer=torch.optim.SGD, and name it in exchange=.")
 
     def report_finetuning(self, callback: str, epochs: int) -> None:
         """After a round, warn if the finetuning callback has had no effect, which it then has in no round."""
