@@ -10,11 +10,12 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import Dataset
+from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, etree, fedavg, fednova, fedprox, scaffold
+from rolecall.architectures import dpsgd, etree, fedavg, fednova, fedprox, local_only, scaffold
 from rolecall.learn import MLP, ArrayDataset, TorchModel
+from tests.architectures.options.lightning_wrapper import as_lightning
 
 PASSES: list[None] = []
 
@@ -100,8 +101,8 @@ def shares(*sizes: int) -> list[ArrayDataset]:
     return [ArrayDataset(x, (x[:, 0] > 0).astype(np.int64)) for x in samples]
 
 
-def saved_passes(app: Callable[[bool], rc.App]) -> float:
-    """Run an application without and with `batched`, which must learn the same; return the ratio of their passes."""
+def assert_same_results(app: Callable[[bool], rc.App]) -> list[int]:
+    """Run an application without and with `batched`, which must learn the same; return their passes of `Net`."""
     histories, passes = [], []
     for batched in False, True:
         PASSES.clear()
@@ -113,7 +114,13 @@ def saved_passes(app: Callable[[bool], rc.App]) -> float:
         assert stacked.models[role].allclose(model, atol=1e-5), role
     for name in "train_loss", "train_hits", "trained", "left_out":
         assert stacked.last(name) == pytest.approx(single.last(name), abs=1e-5)
-    return passes[0] / passes[1]
+    return passes
+
+
+def saved_passes(app: Callable[[bool], rc.App]) -> float:
+    """Return the ratio of the passes without and with `batched`, which must learn the same."""
+    single, stacked = assert_same_results(app)
+    return single / stacked
 
 
 @pytest.mark.sample(6)
@@ -233,6 +240,130 @@ def test_a_client_that_fails_costs_the_others_nothing(caplog: pytest.LogCaptureF
     data = [*others, ArrayDataset(first.x, first.y + 7)]
     saved_passes(lambda batched: fedavg.app(TorchModel(Net, batched=batched), data, rounds=2, test=first))
     assert {message.split()[0] for message in caplog.messages if "failed in round" in message} == {"client4/trainer"}
+
+
+class Lookup(nn.Module):
+    """Looks up tokens by a function of the tokens and a table of four rows."""
+
+    def __init__(self, look_up):
+        super().__init__()
+        self.table, self.look_up = nn.Parameter(torch.randn(4, 3)), look_up
+
+    def forward(self, tokens):
+        return self.look_up(tokens, self.table).sum(1)
+
+
+def make_tokens(sizes, last):
+    """Return partitions with the tokens 1 to 3, each with its value of `last` in one place."""
+    tokens = [np.random.default_rng(at).integers(1, 4, (size, 3)) for at, size in enumerate(sizes)]
+    for each, token in zip(tokens, last, strict=True):
+        each[-1, -1] = token
+    return [ArrayDataset(each, each[:, 1] % 3) for each in tokens]
+
+
+@pytest.mark.parametrize("token", [4, -1])
+@pytest.mark.parametrize(
+    "look_up", [nn.functional.embedding, lambda tokens, table: nn.functional.one_hot(tokens, 4).float() @ table]
+)
+def test_an_index_out_of_range_fails_its_client_and_reaches_no_other(token, look_up, caplog):
+    data = make_tokens([64] * 5, last=[1, 1, token, 1, 1])
+    settings = {"rounds": 2, "batch_size": 4, "test": data[0]}
+    make = partial(TorchModel, partial(Lookup, look_up))
+    assert_same_results(lambda batched: fedavg.app(make(batched=batched), data, **settings))
+    assert "one by one" in caplog.text
+
+
+@pytest.mark.parametrize("option", [{"padding_idx": 0}, {"scale_grad_by_freq": True}, {}])
+def test_an_embedding_is_stacked_unless_an_option_changes_its_gradient(option, caplog):
+    data = make_tokens([70, 50, 41, 90], last=[0] * 4)
+    module = partial(Lookup, partial(nn.functional.embedding, **option))
+    assert_same_results(lambda batched: fedavg.app(TorchModel(module, batched=batched), data, batch_size=16, rounds=1))
+    assert all(name in caplog.text for name in option) and bool(caplog.text) == bool(option)
+
+
+class Imputing(nn.Linear):
+    def forward(self, x):
+        return super().forward(torch.where(x > 50, (x * (x < 50)).mean(0), x))
+
+
+def test_padding_changes_nothing_if_only_some_batches_mix_their_samples():
+    def with_gaps(data):
+        x = data.x.copy()
+        x[5::3, 2] = 99
+        return ArrayDataset(x, data.y)
+
+    data = [with_gaps(each) for each in shares(70, 50, 43, 90)]
+    make = partial(TorchModel, partial(Imputing, 6, 2))
+    assert_same_results(lambda batched: fedavg.app(make(batched=batched), data, batch_size=16, rounds=2))
+
+
+def test_rows_that_a_collate_function_adds_reach_no_other_client():
+    def oversample(items):
+        return default_collate([*items, *(item for item in items if item[1] == 1)])
+
+    def make_site(at, size):
+        labels = (torch.arange(size) >= size - 4).long()
+        loader = DataLoader(TensorDataset(torch.eye(3)[[at] * size], labels), batch_size=64, collate_fn=oversample)
+        return loader, loader
+
+    sites, make = [make_site(*each) for each in enumerate((40, 30, 20))], partial(TorchModel, partial(nn.Linear, 3, 2))
+    assert_same_results(lambda batched: local_only.app(make(batched=batched), sites, rounds=2, lr=1.0))
+
+
+@pytest.mark.parametrize("sizes", [(80, 80, 80), (80, 61, 50)])
+def test_a_loss_that_draws_follows_the_seed_of_the_run(sizes, caplog):
+    def loss(outputs, targets):
+        return nn.functional.cross_entropy(outputs, targets, label_smoothing=0.5 * (torch.rand(()).item() < 0.1))
+
+    make, before = partial(TorchModel, partial(nn.Linear, 6, 2), loss=loss), torch.get_rng_state()
+    assert_same_results(lambda batched: fedavg.app(make(batched=batched), shares(*sizes), batch_size=4, rounds=1))
+    assert "draws random numbers" in caplog.text
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+class Wrapper:
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __getattr__(self, name):
+        if name in ("inner", "for_run") or name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self.inner, name)
+
+    def train(self, params, data, **settings):
+        return self.inner.train(params, data, **settings | {"lr": 0.01})
+
+
+def test_the_train_method_of_a_wrapper_is_called():
+    model = partial(TorchModel, partial(nn.Linear, 6, 2), seed=1)
+    assert_same_results(lambda batched: fedavg.app(Wrapper(model(batched=batched)), shares(40, 40), rounds=2))
+
+
+class Counting(nn.Linear):
+    def __init__(self):
+        super().__init__(6, 2)
+        self.steps = 0
+
+    def forward(self, x):
+        self.steps += self.training
+        return super().forward(x) * min(1.0, (self.steps + 1) / 100)
+
+
+def test_a_stack_warns_of_a_counter_that_restarts(caplog):
+    rc.run_sync(fedavg.app(TorchModel(Counting, batched=True), shares(40, 40), rounds=1), seed=1)
+    assert "training changes the attribute 'steps'" in caplog.text and "one by one" not in caplog.text
+
+
+def test_each_run_of_a_model_says_why_its_clients_train_one_by_one(caplog):
+    model = TorchModel(nn.Sequential(nn.Dropout(), nn.Linear(6, 2)), batched=True)
+    for _ in range(2):
+        rc.run_sync(fedavg.app(model, shares(40, 40), rounds=2), seed=1)
+    assert caplog.text.count("one by one") == 2
+
+
+def test_the_refusal_of_a_lightning_module_names_lightning():
+    with pytest.raises(rc.errors.ConfigError, match="does not work with Lightning"):
+        TorchModel(as_lightning(nn.Linear(6, 2)), batched=True)
 
 
 @pytest.mark.parametrize("engine", ["sim", "processes"])

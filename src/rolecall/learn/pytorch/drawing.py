@@ -135,6 +135,13 @@ class DrawStream:
         """The generator that stands for torch's default one within `drawing()`."""
         return SHARED if self._mode in ("none", "trial") else torch.Generator().manual_seed(self._private.seed)
 
+    @property
+    def has_drawn(self) -> bool:
+        """Whether `drawing()` has given out numbers of torch, from a generator of this stream's own."""
+        if (generator := vars(self).get("generator", SHARED)) is SHARED:
+            return False
+        return not torch.equal(generator.get_state(), torch.Generator().manual_seed(self._private.seed).get_state())
+
     def drawing(self) -> AbstractContextManager[None]:
         """Have all that this thread computes draw from this stream."""
         is_idle = self._is_drawing or (self._mode == "none" and not self._reads_apart)

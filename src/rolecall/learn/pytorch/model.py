@@ -204,9 +204,7 @@ class TorchModel:
         self._optimizer = check_optimizer(self._optimizer, [*self._module.parameters()])
         self.train_together: Callable[..., list[Trained | None]] | None = train_together if batched else None
         if batched:
-            self.stackable.check(
-                self.has_own_training or self._is_lightning or type(self).train is not TorchModel.train
-            )
+            self.stackable.check(self.has_own_training or type(self).train is not TorchModel.train, self._is_lightning)
 
     @property
     def module(self) -> nn.Module:

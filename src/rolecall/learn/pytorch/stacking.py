@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from operator import itemgetter
 from types import FunctionType, MethodType, ModuleType
@@ -22,15 +22,19 @@ from torch import nn
 from torch.func import functional_call, vmap
 
 from rolecall.core.errors import CallerError, ConfigError, summary_of
+from rolecall.core.notices import warn_once
+from rolecall.core.randomness import is_packaged
 from rolecall.core.tensor_buffers import layout_of
 from rolecall.core.tensors import Tensors
 from rolecall.learn.data.dataset import Dataset
 from rolecall.learn.data.items import ItemDataset
 from rolecall.learn.model import NO_TENSORS, Trained, TrainingContext, Update, personal, select_state, stop_if_cancelled
+from rolecall.learn.pytorch import stack_checks
 from rolecall.learn.pytorch.batching import Batching
 from rolecall.learn.pytorch.devices import Device, device_here
+from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import Entries
-from rolecall.learn.pytorch.internals import has_step_hooks, tree_leaves, tree_map
+from rolecall.learn.pytorch.internals import has_step_hooks, tree_map
 from rolecall.learn.pytorch.losses import Criterion
 from rolecall.learn.pytorch.measuring import Metrics, accumulators
 from rolecall.learn.pytorch.minimizing import Minimization
@@ -48,8 +52,6 @@ STEP_RATIO: Final = 4
 """How many times the steps of one client another of its stack may make: the optimizer steps all rows to the end."""
 _ELEMENTWISE: Final = (SGD, torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)
 
-logger = logging.getLogger(__name__)
-
 
 class StackableModel(NamedTuple):
     """The parts of a `TorchModel` that training needs."""
@@ -64,12 +66,13 @@ class StackableModel(NamedTuple):
     metrics: Metrics
     device: Device
 
-    def check(self, has_own_training: bool) -> None:
+    def check(self, has_own_training: bool, is_lightning: bool = False) -> None:
         """Raise `ConfigError` for options with which a stack would give other results than single models."""
         optimizer = self.optimizer([*self.module.parameters()], 0.1)
         is_half = any(parameter.element_size() < 4 for parameter in self.module.parameters())
         obstacles = {
             "a function or method `train` of your own, which trains one module": has_own_training,
+            "Lightning, which trains one module": is_lightning,
             "accumulate=": self.technique.accumulate != 1,
             "half or mixed precision, whose results would differ": is_half or self.technique.autocast is not None,
             f"{type(optimizer).__name__}, only with SGD, Adam, AdamW and RMSprop": type(optimizer) not in _ELEMENTWISE,
@@ -115,6 +118,8 @@ def train_together(calls: Sequence[partial[Trained]]) -> list[Trained | None]:
     for at, call in enumerate(calls):
         model, params, data = call.args
         try:
+            if not (isinstance(model.train, MethodType) and is_packaged(model.train)):  # as in a wrapper
+                raise CallerError("the model has a method `train` of your own, which trains one module")
             model.check(data)
             training = ClientTraining(model.stackable, params, data, call.keywords)
             groups.setdefault(training.key(), {})[at] = training
@@ -138,8 +143,6 @@ def _require_stackable(client: ClientTraining) -> None:
     model = client.model
     if client.batches[0][2].may_draw:
         raise CallerError("the module draws random numbers, as dropout does, or has hooks or shared variables")
-    if any(getattr(part, "padding_idx", None) is not None for part in model.module.modules()):
-        raise CallerError("in a stack, torch would train the row `padding_idx` of an embedding")
     if model.batching.writes_constants(client.data):
         raise CallerError("`forward` writes to frozen parameters, which the clients of a stack share")
     if model.loss.is_causal:
@@ -172,30 +175,20 @@ def _may_pad(client: ClientTraining) -> bool:
     if type(client.data) not in known:
         known[type(client.data)] = False
         with suppress(Exception), model.copies.trial_copy(device_here(model.device)) as module:
-            known[type(client.data)] = _treats_samples_alone(module, sample_batch(client.data, module, count=5)[0])
+            inputs = sample_batch(client.data, module, count=5)[0]
+            known[type(client.data)] = stack_checks.treats_samples_alone(module, inputs)
     return known[type(client.data)]
-
-
-@torch.no_grad()
-def _treats_samples_alone(module: nn.Module, inputs: Inputs) -> bool:
-    """Return whether two samples get the same outputs with three others as without; changes the module."""
-    if any(len(leaf) != 5 for leaf in tree_leaves(inputs)):
-        return False
-    generator = torch.Generator().manual_seed(0)
-    for parameter in (each for each in module.parameters() if each.requires_grad):  # weights of 0 would hide a layer
-        parameter.add_(torch.randn(parameter.shape, generator=generator).to(parameter), alpha=0.1)
-    two = run(set_mode(module, training=True), tree_map(lambda leaf: leaf[:2].clone(), inputs))
-    five = run(module, inputs)
-    if not isinstance(five, torch.Tensor) or len(five) != 5 or five[:2].shape != two.shape:
-        return False
-    return bool((five[:2] - two).abs().max() <= 1e-5 * two.abs().max())
 
 
 def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
     """Train a copy of the module each of whose changing tensors has one row for each client."""
     first, model, results = clients[0], clients[0].model, list[Trained]()
     device, mu = device_here(model.device), first.settings["mu"]
-    with model.copies.borrowed(first.state, device, reuse=False) as module:
+    borrow = partial(model.copies.borrowed, first.state, device, reuse=False)
+    stream = model.batching.stream(first.data, seed=0)  # only to notice draws: each client would need its own
+    with borrow() as module, ExitStack() as stack, stream.drawing():
+        is_padded = any(client.sizes != first.sizes for client in clients)
+        spare = set_mode(stack.enter_context(borrow()), training=True) if is_padded and _has_own_code(module) else None
         parameters = [*module.parameters()]
         reader = partial(BatchReader, module=module, parameters=parameters, for_function=model.loss.is_function)
         readers = [reader(client.data) for client in clients]
@@ -210,33 +203,44 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
         settings = TrainingContext.of(first.data, None, device, round=0, epochs=1, lr=first.settings["lr"], seed=0)
         proximal = Minimization((), mu, module, model.module, model.entries, first.state, settings, 0) if mu else None
         steering = Steering(module, proximal, control) if mu or control is not None else None
-        for done, losses, metrics in _descend(module, state, clients, readers, optimizer, steering):
+        for done, losses, metrics in _descend(module, spare, state, clients, readers, optimizer, steering, stream):
             params = _rows(model.entries.state(module), done)
             memories = _rows((resumed.state() if resumed else NO_TENSORS) | model.entries.personal(module), done)
             means = _rows(steering.mean() if steering else NO_TENSORS, done)
             samples = [len(clients[at].data) if first.is_whole else sum(clients[at].sizes) for at in done]
             updates, steps = map(Update, params, samples, losses, metrics, means), len(clients[done[0]].sizes)
             results[:0] = [Trained(update, kept, steps) for update, kept in zip(updates, memories, strict=True)]
+    if model.entries.local:
+        layers = results[0].memory.select({name: name for name in model.entries.local})
+        model.entries.warn_of_frozen_layers(model.module, layers)
     return results
+
+
+def _has_own_code(module: nn.Module) -> bool:
+    """Return whether a layer is the user's, so that one trial does not tell how it treats all batches."""
+    return not all(is_packaged(kind) or kind.__module__.startswith("torch.") for kind in map(type, module.modules()))
 
 
 def _descend(
     module: nn.Module,
+    spare: nn.Module | None,
     state: dict[str, torch.Tensor],
     clients: Sequence[ClientTraining],
     readers: Sequence[BatchReader],
     optimizer: Steps,
     steering: Steering | None,
+    stream: DrawStream,
 ) -> Iterator[tuple[range, list[float], list[dict[str, float]]]]:
     """Make all steps. After the last one of some clients, yield their rows, and loss and metrics of their last epoch.
 
-    Their rows have to be read then, since further steps of the optimizer may move them.
+    Their rows have to be read then, since further steps of the optimizer may move them. `spare` is a copy of the module
+    that repeats each padded step with another padding.
     """
 
-    def forward(own: dict[str, torch.Tensor], inputs: Inputs) -> Any:
+    def forward(net: nn.Module, own: dict[str, torch.Tensor], inputs: Inputs) -> Any:
         by_place, by_name = ((), inputs) if isinstance(inputs, dict) else (inputs, None)
         after = dict(own)
-        outputs = functional_call(module, after, by_place, by_name)
+        outputs = functional_call(net, after, by_place, by_name)
         if assigned := next((name for name in own if after[name] is not own[name]), None):
             raise CallerError(f"`forward` reassigns {assigned!r}. Change it in place, with `copy_`")
         return outputs
@@ -250,14 +254,24 @@ def _descend(
         stop_if_cancelled()
         sizes = [client.sizes[step] for client in clients if step < len(client.sizes)]
         active = state if len(sizes) == len(clients) else {name: rows[: len(sizes)] for name, rows in state.items()}
-        outputs = vmap(forward)(active, inputs if step else tree_map(torch.clone, inputs))  # it may write to them
+        refilled = None
+        if spare is not None and min(sizes) != max(sizes):
+            with torch.no_grad():
+                refilled = vmap(partial(forward, spare))(active, stack_checks.refill_padding(inputs, sizes))
+        given = inputs if step else tree_map(torch.clone, inputs)  # it may write to them
+        with stack_checks.CheckedLookups():
+            outputs = vmap(partial(forward, module))(active, given)
         losses = _losses(loss, outputs, targets, sizes)
+        if stream.has_drawn:
+            raise CallerError("the loss or a metric draws random numbers")
         for parameter in parameters:
             parameter.grad = None
         losses.sum().backward()  # type: ignore[no-untyped-call]
         if not step:
             at = min(reversed(range(len(sizes))), key=lambda at: (sizes[at] == 1, sizes[at]))  # the most padded
             _require_same(clients[at], loss, state, at, *_row((inputs, targets), at, sizes))
+        if refilled is not None:
+            stack_checks.require_idle_padding(outputs, refilled, sizes)
         if model.technique.clip_norm is not None:
             _clip(parameters, model.technique.clip_norm)
         if steering is not None:
@@ -282,8 +296,11 @@ def _require_same(
 
     `vmap` refuses much, and not all: a parameter that a module also keeps in a list is the whole stack there.
     """
-    with client.model.copies.borrowed(client.state, next(iter(state.values())).device) as module:
+    with client.model.copies.lend(client.state, next(iter(state.values())).device) as lent:
+        module, parameters = lent.module, lent.list_parameters()
         loss(run(set_mode(module, training=True), inputs), targets).backward()  # type: ignore[no-untyped-call]
+        lent.warn_of_new_parameters(parameters)
+        lent.warn_of_counters(client.model.module, None)
         alone = {name: value.grad.to_dense() for name, value in module.named_parameters() if value.grad is not None}
         largest = max(gradient.abs().max() for gradient in alone.values())
         for name, gradient in alone.items():
@@ -306,6 +323,8 @@ def _steps(clients: Sequence[ClientTraining], readers: Sequence[BatchReader]) ->
         read = [_read(reader, client.batches[some]) for reader, client in zip(readers, active, strict=False)]
         table = [client.sizes[some] for client in active]
         is_even = count == 1 and len(set(table)) == 1
+        for batch, row in zip(() if is_even else read, table, strict=False):
+            stack_checks.require_rows(batch, sum(row))
         inputs, targets = (_joined(part, torch.stack if is_even else torch.cat) for part in zip(*read, strict=True))
         if is_even:
             yield inputs, targets
@@ -334,7 +353,8 @@ def _losses(loss: Criterion, outputs: Any, targets: Any, sizes: Sequence[int]) -
         is_padding = torch.arange(max(sizes)) >= torch.tensor(sizes)[:, None]
         targets = targets.masked_fill(is_padding.to(targets.device), label)
     try:
-        found: torch.Tensor = vmap(loss)(outputs, targets)
+        with stack_checks.CheckedLookups():
+            found: torch.Tensor = vmap(loss)(outputs, targets)
     except RuntimeError, ValueError, CallerError:  # it looks at values, as that of `bce` does, or has no targets
         found = torch.stack([loss(*_row((outputs, targets), at, sizes)) for at in range(len(sizes))])
     return found.reshape(len(sizes))
@@ -397,7 +417,7 @@ class _ModelKind:
     """Stands for all models that compute the same function of their changing tensors, and train in the same way."""
 
     def __init__(self, description: object) -> None:
-        self.description, self.has_warned = description, False
+        self.description = description
         self.may_pad: dict[type, bool] = {}  # by the class of the data
 
 
@@ -443,7 +463,5 @@ def _described(value: Any, seen: dict[int, object]) -> object:
 
 
 def _warn_once(model: StackableModel, error: Exception) -> None:
-    kind = _KINDS.get(model.copies) or _KINDS.setdefault(model.copies, _ModelKind(object()))
-    if not kind.has_warned:
-        kind.has_warned = True
-        logger.warning("%s: batched=True: clients train one by one: %s", type(model.module).__name__, summary_of(error))
+    subject = f"{type(model.module).__name__}: batched=True"
+    warn_once(f"{subject}: clients train one by one: {summary_of(error)}", key=subject)
