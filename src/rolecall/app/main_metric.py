@@ -22,9 +22,13 @@ def find_metric_name(app: App) -> str | None:
 
 
 def find_stopping_metric(app: App) -> str | None:
-    """Return the name of the metric that early stopping names."""
-    stopping = app.parameters.get("early_stopping")
-    return name if isinstance(stopping, dict) and isinstance(name := stopping.get("metric"), str) else None
+    """Return the name of the metric that early stopping names, in its parameters or as an object of a subclass."""
+    if isinstance(stopping := app.parameters.get("early_stopping"), dict):
+        names = [stopping.get("metric")]
+    else:
+        elements = (role.elements.get("early_stopping") for roles in app.roles.values() for role in roles.values())
+        names = [getattr(element.value, "metric", None) for element in elements if element is not None]
+    return next((name for name in names if isinstance(name, str)), None)
 
 
 def monitor_main_metric(app: App, parameters: Mapping[str, Any]) -> dict[str, Any]:

@@ -238,9 +238,9 @@ def _add_auxiliary(build: Build, app: rc.App, nodes: str, variable: rc.RoleSpec)
     extensions = [each for each in (Tester, PeerEarlyStopper) if each in present]
     relationships = dict(app.relationships)
     if PeerEarlyStopper in extensions:
-        stopping = {"stopping_peers": "*/worker"}
-        relationships["node*/worker"] = {**relationships["node*/worker"], **stopping}
-        relationships[f"{nodes}/worker"] = stopping
+        judges = f"{nodes}/worker" if getattr(variable.class_, "holds_run_model", False) else "*/worker"
+        relationships["node*/worker"] = {**relationships["node*/worker"], "stopping_peers": judges}
+        relationships[f"{nodes}/worker"] = {"stopping_peers": "*/worker"}
     variable = rc.RoleSpec(variable.class_, {**shared, **variable.options}, elements, extensions)
     roles = {**app.roles, nodes: {"worker": variable}}
     return structs.replace(app, nodes={**app.nodes, nodes: rc.NodeSpec()}, roles=roles, relationships=relationships)

@@ -132,7 +132,7 @@ class GroupAggregator(Tolerant):
         if tolerates_losses(self):
             members = present_among(self.members, group).within(quorum=1, deadline_s=self.deadline_s)
         else:
-            members = self.members.only(group)
+            members = regroup(self.members, group)  # a call to one that has left says why it was lost
         given: Mapping[rc.RoleId, Contribution] = await members.call(GroupAggregator.contribute)
         mine = given[self.id].params
         given = {who: one for who, one in given.items() if one.step != _UNTRAINED} or given

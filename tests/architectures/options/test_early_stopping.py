@@ -11,10 +11,10 @@ import pytest
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures import dpsgd, fedavg
+from rolecall.architectures import dpsgd, easgd, fedavg, wagma
 from rolecall.architectures.base import RoundHooks
 from rolecall.errors import ApplicationFailed, ConfigError
-from rolecall.learn import EarlyStopping
+from rolecall.learn import EarlyStopping, LogisticRegression
 from tests.architectures import families
 from tests.architectures.small import MODEL, shares
 
@@ -177,6 +177,71 @@ def test_the_others_stop_together_whenever_a_node_is_lost(name, lost):
         rounds = last_rounds(rc.simulate(partial(crash, whole_s * moment / moments)))
         left = [round for role, round in rounds.items() if role.home != lost]
         assert left == [4] * 3 if name == "dpsgd" else len(left) == 3 and max(left) < 12
+
+
+@pytest.mark.parametrize("module", [fedavg, dpsgd])
+def test_a_stop_is_forgotten_once_the_run_has_continued_without_early_stopping(module, tmp_path):
+    def run(rounds, stopping):
+        app = module.app(MODEL, shares(2), rounds=rounds, test_every=1, lr=0.0, early_stopping=stopping, seed=1)
+        history = rc.run_sync(app, engine="sim", checkpoints=tmp_path, resume="last")
+        return max(metric.values.get("round", 0) for metric in history.metrics)
+
+    assert [run(20, 2), run(6, None), run(20, 2)] == [3, 6, 9]
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("round", [3, 10])
+def test_workers_of_easgd_do_not_stop_the_run_while_the_center_is_away(round):
+    options = {"clients": 4, "rounds": 24, "test_every": 1, "tau": 8, "lr": 2.0, "devices": "edge", "network": "wifi"}
+    app = easgd.app(LogisticRegression, "digits", early_stopping=EarlyStopping(3, "loss"), seed=1, **options)
+
+    async def main():
+        async with rc.simulation(app, heartbeat_timeout_s=2, on_failure="rerun") as sim:
+            while not any(metric.values.get("round", 0) >= round for metric in sim.metrics):  # noqa: ASYNC110
+                await anyio.sleep(0.01)
+            sim.at(sim.time_s).crash("center", for_s=4)
+            return await sim.finished()
+
+    history = rc.simulate(main, seed=1)
+    assert not any(metric.values.get("stopped_early") for metric in history.metrics)
+    assert history.last("accuracy") > 0.8
+
+
+def test_the_best_round_is_none_in_which_the_returned_peer_has_no_score():
+    class Diverging(RoundHooks):
+        async def after_round(self, round, params):
+            await super().after_round(round, params)
+            self.log(round=round, f1=math.nan if (self.id.home, round) == ("node1", 4) else F1[round - 1] - round / 1e3)
+
+    app = dpsgd.app(MODEL, shares(3), rounds=6, test_every=1, early_stopping=EarlyStopping(4, "f1", mode="max"))
+    app = rc.replace(app, "*/worker", rc.RoleSpec(dpsgd.DPSGDNode, extensions=[Diverging]))
+    assert rc.run_sync(app, engine="sim", seed=1).best_round == 5
+
+
+@pytest.mark.parametrize(("metric", "main_metric"), [(None, "min client_loss"), ("client_loss", None)])
+def test_a_subclass_shares_its_metric_with_the_run(metric, main_metric):
+    class Unchanged(EarlyStopping):
+        pass
+
+    plain, own = (
+        rc.run_sync(fedavg.app(MODEL, shares(3), rounds=6, early_stopping=rule, main_metric=main_metric), seed=1)
+        for rule in (EarlyStopping(2, metric), Unchanged(2, metric))
+    )
+    assert own.curve("stopping_score") == plain.curve("stopping_score")
+    assert own.main_metric == plain.main_metric == "client_loss"
+
+
+def test_wagma_names_the_lost_link_of_a_partition():
+    options = {"clients": 4, "rounds": 20, "test_every": 1, "devices": "edge", "network": "wifi", "seed": 1}
+
+    async def main():
+        app = wagma.app(LogisticRegression, "digits", early_stopping=5, **options)
+        async with rc.simulation(app, heartbeat_timeout_s=2) as sim:
+            sim.at(0.5).partition(["node1", "node2"], ["node3", "node4"], for_s=10)
+            await sim.finished()
+
+    with pytest.raises(ApplicationFailed, match="the link between"):
+        rc.simulate(main, seed=1)
 
 
 def test_a_deadline_bounds_the_wait_for_a_slow_node():

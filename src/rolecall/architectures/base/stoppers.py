@@ -19,7 +19,7 @@ from rolecall.architectures.base.training.testers import PeriodicTests
 from rolecall.core.errors import list_some
 from rolecall.core.notices import warn_once
 from rolecall.core.records import Loggable
-from rolecall.core.scores import HELD_OUT, TESTED_SAMPLES, average_metric
+from rolecall.core.scores import HELD_OUT, TESTED_SAMPLES, average_metric, uses_test_data
 from rolecall.core.tensors import Tensors
 from rolecall.learn import EarlyStopping
 from rolecall.learn.metrics import as_number
@@ -76,7 +76,10 @@ class _Stopper(rc.Extension, Tolerant):
                 self.log(round=round, stopped_early=True)
                 text = "stopping early after round %d: %s has not improved since round %d"
                 self.logger.info(text, round, stopping.metric, stopping.best_round)
-        self.log(round=round, stopping_score=score if metric == stopping.metric else math.nan, **more)
+        # A mean excludes the nodes that have no score, but the best round's model is this node's.
+        has_diverged = uses_test_data(metric) and not math.isfinite(self._values_of(round).get(metric or "", 0))
+        is_ranked = metric == stopping.metric and not has_diverged
+        self.log(round=round, stopping_score=score if is_ranked else math.nan, **more)
 
     def _count_test(
         self, before: StoppingState | None, round: int, values: Mapping[str, float], is_extra: bool
@@ -134,7 +137,8 @@ class PeerEarlyStopper(_Stopper, Replica):
     The first of `stopping_peers` decides after each test. The others copy its patience counter, so that the next one
     can take over if it is lost. Nodes in lockstep wait for the decision, and end after the same round. Asynchronous
     nodes do not wait: the decision uses the latest test of each, and they end after their next test. A judge that
-    `holds_run_model`, such as the center of EASGD, decides by its own scores.
+    `holds_run_model`, such as the center of EASGD, decides by its own scores. It is the only one in the others'
+    `stopping_peers`, so no test counts while it is away.
 
     Nodes poll each other's status, because a handler that waited for a round would block pausing and migration.
     """
@@ -163,7 +167,7 @@ class PeerEarlyStopper(_Stopper, Replica):
         # In lockstep, the deadline of a round bounds the judge's wait for the nodes, and twice that their wait for it.
         due_s = anyio.current_time() + (self.deadline_s or math.inf)
         pause_s = FIRST_PAUSE_S
-        while True:
+        while self._judge_id in self.stopping_peers:
             if self._judge_id == self.id or self._lacks_metric():
                 is_done = await self._try_to_judge(round, is_due=anyio.current_time() >= due_s)
             else:

@@ -437,6 +437,11 @@ class RoundHooks(Tolerant):
 
     async def after_round(self, round: int, params: Tensors) -> None: ...
 
+    def _forget_stop(self, state: Any) -> None:
+        """Drop the count of early stopping in a run without it, or a later run would stop by outdated tests."""
+        if getattr(state, "stopping", None) is not None and not hasattr(self, "early_stopping"):
+            state.stopping = None
+
     def personal(self, params: Tensors) -> Tensors:
         """Return the model to test: `params` with the role's personal layers, if it has any."""
         return params

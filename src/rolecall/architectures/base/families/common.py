@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import logging
 from collections.abc import Mapping, Sequence
@@ -24,6 +25,7 @@ from rolecall.architectures.base.training.testers import ClientTester, Tester, m
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.options import option
+from rolecall.core.scores import MainMetric
 from rolecall.learn import EarlyStopping, Partition
 from rolecall.learn.part_names import require_instance
 
@@ -158,5 +160,8 @@ def with_early_stopping(build: Build, role: rc.RoleSpec, stopper: type[rc.Role])
         build.parameters.values["early_stopping"] = values = dataclasses.asdict(rule)
         element = rc.ElementSpec(EarlyStopping, options={name: f"${{early_stopping.{name}}}" for name in values})
     else:
+        if rule.metric is None and build["main_metric"] is not None and type(rule).score is EarlyStopping.score:
+            main, rule = MainMetric.parse(build["main_metric"]), copy.copy(rule)  # its constructor may be any
+            vars(rule).update(metric=main.name, mode="min" if main.should_fall else "max")
         element = rc.ElementSpec(value=rule)
     return extend_role(role, stopper, early_stopping=element)

@@ -128,6 +128,7 @@ class Replica(RoundHooks, Worker):
     async def setup(self) -> None:
         """Raise `ConfigError` for settings that would have no effect."""
         await super().setup()
+        self._forget_stop(self.state)
         name = type(self).__name__
         check_local_training(name, self.local_training, self.local_steps)
         if self.sharing_method is not None and not self.uses_sharing:

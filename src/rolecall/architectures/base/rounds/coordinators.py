@@ -77,6 +77,7 @@ class RoundCoordinator(RoundHooks):
     async def run(self) -> None:
         """Run the remaining rounds."""
         params = self.state.params or self.model.parameters()
+        self._forget_stop(self.state)
         self._deferred = DeferredWork(get_work_ahead_check(self)) if self._is_packaged() else None
         while self.state.round < self.rounds:
             if self._deferred is not None and not get_work_ahead_check(self)():
