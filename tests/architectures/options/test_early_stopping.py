@@ -193,18 +193,18 @@ def test_a_stop_is_forgotten_once_the_run_has_continued_without_early_stopping(m
 @pytest.mark.parametrize("round", [3, 10])
 def test_workers_of_easgd_do_not_stop_the_run_while_the_center_is_away(round):
     options = {"clients": 4, "rounds": 24, "test_every": 1, "tau": 8, "lr": 2.0, "devices": "edge", "network": "wifi"}
-    app = easgd.app(LogisticRegression, "digits", early_stopping=EarlyStopping(3, "loss"), seed=1, **options)
 
-    async def main():
+    async def main(stopping):
+        app = easgd.app(LogisticRegression, "digits", early_stopping=stopping, seed=1, **options)
         async with rc.simulation(app, heartbeat_timeout_s=2, on_failure="rerun") as sim:
             while not any(metric.values.get("round", 0) >= round for metric in sim.metrics):  # noqa: ASYNC110
                 await anyio.sleep(0.01)
             sim.at(sim.time_s).crash("center", for_s=4)
             return await sim.finished()
 
-    history = rc.simulate(main, seed=1)
+    history, unstopped = (rc.simulate(partial(main, each), seed=1) for each in (EarlyStopping(3, "loss"), None))
     assert not any(metric.values.get("stopped_early") for metric in history.metrics)
-    assert history.last("accuracy") > 0.8
+    assert history.last("accuracy") == unstopped.last("accuracy")
 
 
 def test_the_best_round_is_none_in_which_the_returned_peer_has_no_score():
