@@ -27,7 +27,8 @@ def find_stopping_metric(app: App) -> str | None:
         names = [stopping.get("metric")]
     else:
         elements = (role.elements.get("early_stopping") for roles in app.roles.values() for role in roles.values())
-        names = [getattr(element.value, "metric", None) for element in elements if element is not None]
+        rules: list[Any] = [element.value for element in elements if element is not None]
+        names = [rule.metric for rule in rules if getattr(rule, "_scores_by_metric", False)]
     return next((name for name in names if isinstance(name, str)), None)
 
 

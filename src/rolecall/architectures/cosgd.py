@@ -27,7 +27,7 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures import keywords
-from rolecall.architectures.base.building.architecture import Build, role_class
+from rolecall.architectures.base.building.architecture import Build, extend_role, role_class
 from rolecall.architectures.base.building.useless_options import warn_of_long_period
 from rolecall.architectures.base.families.elements import AnyData, AnyModel, WorkloadElements, has_personal_layers
 from rolecall.architectures.base.families.peers import connect_peers, fill_defaults, finish_peers, prepare_peers
@@ -238,11 +238,14 @@ def _add_auxiliary(build: Build, app: rc.App, nodes: str, variable: rc.RoleSpec)
     extensions = [each for each in (Tester, PeerEarlyStopper) if each in present]
     relationships = dict(app.relationships)
     if PeerEarlyStopper in extensions:
-        judges = f"{nodes}/worker" if getattr(variable.class_, "holds_run_model", False) else "*/worker"
-        relationships["node*/worker"] = {**relationships["node*/worker"], "stopping_peers": judges}
-        relationships[f"{nodes}/worker"] = {"stopping_peers": "*/worker"}
-    variable = rc.RoleSpec(variable.class_, {**shared, **variable.options}, elements, extensions)
-    roles = {**app.roles, nodes: {"worker": variable}}
+        stopping = {"stopping_peers": "*/worker"}
+        relationships["node*/worker"] = {**relationships["node*/worker"], **stopping}
+        relationships[f"{nodes}/worker"] = stopping
+    roles = dict(app.roles)
+    if PeerEarlyStopper in extensions and getattr(variable.class_, "holds_run_model", False):
+        place, specs = next(iter(roles.items()))
+        roles[place] = {**specs, "worker": extend_role(worker, is_stand_in=rc.ElementSpec(value=True))}
+    roles[nodes] = {"worker": rc.RoleSpec(variable.class_, {**shared, **variable.options}, elements, extensions)}
     return structs.replace(app, nodes={**app.nodes, nodes: rc.NodeSpec()}, roles=roles, relationships=relationships)
 
 

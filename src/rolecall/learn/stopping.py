@@ -88,6 +88,11 @@ class EarlyStopping:
             return None
         return MainMetric(self.metric, self.metric.endswith("loss") if self.mode is None else self.mode == "min")
 
+    @property
+    def _scores_by_metric(self) -> bool:
+        """Whether `metric` is one that the run logs; a subclass may compute its own."""
+        return type(self).score is EarlyStopping.score
+
     def score(self, values: Mapping[str, float]) -> tuple[str, float] | None:
         """Return the monitored metric of a round and its score, where higher is better; None without a finite value."""
         return scored_metric({name: float(value) for name, value in values.items()}, self._monitored)

@@ -263,7 +263,12 @@ def make_tokens(sizes, last):
 
 @pytest.mark.parametrize("token", [4, -1])
 @pytest.mark.parametrize(
-    "look_up", [nn.functional.embedding, lambda tokens, table: nn.functional.one_hot(tokens, 4).float() @ table]
+    "look_up",
+    [
+        nn.functional.embedding,
+        lambda tokens, table: torch.embedding(table, tokens),
+        lambda tokens, table: nn.functional.one_hot(tokens, 4).float() @ table,
+    ],
 )
 def test_an_index_out_of_range_fails_its_client_and_reaches_no_other(token, look_up, caplog):
     data = make_tokens([64] * 5, last=[1, 1, token, 1, 1])
@@ -295,6 +300,23 @@ def test_padding_changes_nothing_if_only_some_batches_mix_their_samples():
     data = [with_gaps(each) for each in shares(70, 50, 43, 90)]
     make = partial(TorchModel, partial(Imputing, 6, 2))
     assert_same_results(lambda batched: fedavg.app(make(batched=batched), data, batch_size=16, rounds=2))
+
+
+class Averaging(nn.Linear):
+    def __init__(self):
+        super().__init__(6, 2)
+        self.average = nn.Parameter(torch.zeros(2, 6))
+
+    def forward(self, x):
+        with torch.no_grad():
+            self.average.add_(self.weight * 0.1 * self.training)
+        return super().forward(x)
+
+
+def test_the_check_of_the_padding_repeats_no_write_to_a_parameter(caplog):
+    data = shares(70, 50, 43, 90)
+    assert_same_results(lambda batched: fedavg.app(TorchModel(Averaging, batched=batched), data, rounds=2))
+    assert "one by one" not in caplog.text
 
 
 def test_rows_that_a_collate_function_adds_reach_no_other_client():

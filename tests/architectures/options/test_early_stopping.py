@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from dataclasses import dataclass
 from functools import partial
 
 import anyio
@@ -207,19 +208,40 @@ def test_workers_of_easgd_do_not_stop_the_run_while_the_center_is_away(round):
     assert history.last("accuracy") == unstopped.last("accuracy")
 
 
-def test_the_best_round_is_none_in_which_the_returned_peer_has_no_score():
+@pytest.mark.parametrize("module", [easgd, dpsgd])
+def test_all_end_together_if_the_judge_crashes_around_its_decision(module, count):
+    options = {"clients": 3, "rounds": 300, "test_every": 1, "devices": "edge", "network": "wifi", "seed": 1}
+    options |= {"tau": 2} if module is easgd else {}
+    app = module.app(LogisticRegression, "digits", early_stopping=EarlyStopping(2, min_delta=1.0), **options)
+    stop_s = next(each.time_s for each in rc.run_sync(app, engine="sim").metrics if "stopped_early" in each.values)
+
+    async def crash(at_s):
+        async with rc.simulation(app, heartbeat_timeout_s=2, on_failure="rerun") as sim:
+            sim.at(at_s).crash("center" if module is easgd else "node1", for_s=4)
+            return await sim.finished()
+
+    for delay_s in (0.0005, -0.0005, 0.02, -0.02, 0.04, -0.1)[: count(1, 6)]:
+        history = rc.simulate(partial(crash, stop_s + delay_s), seed=1)
+        (last,) = {state.round for state in history.states.values()}
+        assert last < 300
+
+
+@pytest.mark.parametrize(("rounds_without_score", "best"), [([4], 5), (range(1, 7), 4)])
+def test_a_round_in_which_the_returned_peer_has_lost_its_score_is_not_the_best(rounds_without_score, best):
     class Diverging(RoundHooks):
         async def after_round(self, round, params):
             await super().after_round(round, params)
-            self.log(round=round, f1=math.nan if (self.id.home, round) == ("node1", 4) else F1[round - 1] - round / 1e3)
+            has_none = self.id.home == "node1" and round in rounds_without_score
+            self.log(round=round, f1=math.nan if has_none else F1[round - 1] - round / 1e3)
 
     app = dpsgd.app(MODEL, shares(3), rounds=6, test_every=1, early_stopping=EarlyStopping(4, "f1", mode="max"))
     app = rc.replace(app, "*/worker", rc.RoleSpec(dpsgd.DPSGDNode, extensions=[Diverging]))
-    assert rc.run_sync(app, engine="sim", seed=1).best_round == 5
+    assert rc.run_sync(app, engine="sim", seed=1).best_round == best
 
 
 @pytest.mark.parametrize(("metric", "main_metric"), [(None, "min client_loss"), ("client_loss", None)])
 def test_a_subclass_shares_its_metric_with_the_run(metric, main_metric):
+    @dataclass(frozen=True, slots=True)
     class Unchanged(EarlyStopping):
         pass
 
@@ -229,6 +251,15 @@ def test_a_subclass_shares_its_metric_with_the_run(metric, main_metric):
     )
     assert own.curve("stopping_score") == plain.curve("stopping_score")
     assert own.main_metric == plain.main_metric == "client_loss"
+
+
+def test_a_score_that_a_subclass_computes_is_not_the_main_metric():
+    class Balanced(EarlyStopping):
+        def score(self, values):
+            return "balanced", values["client_accuracy"] - values["client_loss"]
+
+    app = fedavg.app(MODEL, shares(3), rounds=4, early_stopping=Balanced(2, "balanced", mode="max"))
+    assert rc.run_sync(app, seed=1).main_metric == "client_accuracy"
 
 
 def test_wagma_names_the_lost_link_of_a_partition():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from itertools import count
 from typing import Final
 
 import anyio
@@ -36,7 +37,10 @@ class _Stopper(rc.Extension, Tolerant):
 
     early_stopping: EarlyStopping = rc.element()
     rounds: int
+    is_stand_in: bool | None = rc.element(optional=True)
+    """Whether another role holds the run's model, so that no test counts while this one judges in its place."""
     _logged: tuple[int, Mapping[str, float]] = (0, {})
+    _has_scored = False
 
     @property
     def _role_state(self) -> FederationState | PeerState:
@@ -69,7 +73,7 @@ class _Stopper(rc.Extension, Tolerant):
             text = "early stopping selects by the test data; to select by held-out data, give metric='client_%s'"
             self.logger.warning(text, metric)
         if stopping is None or (stopping.round < round and not self.early_stopping.should_stop(stopping)):
-            is_extra = round == self.rounds and round % (interval or 1) != 0
+            is_extra = bool(self.is_stand_in) or (round == self.rounds and round % (interval or 1) != 0)
             stopping = self._count_test(stopping, round, values, is_extra)
             self._apply(stopping)
             if self.early_stopping.should_stop(stopping):
@@ -77,7 +81,9 @@ class _Stopper(rc.Extension, Tolerant):
                 text = "stopping early after round %d: %s has not improved since round %d"
                 self.logger.info(text, round, stopping.metric, stopping.best_round)
         # A mean excludes the nodes that have no score, but the best round's model is this node's.
-        has_diverged = uses_test_data(metric) and not math.isfinite(self._values_of(round).get(metric or "", 0))
+        has_score = math.isfinite(self._values_of(round).get(metric or "", 0))
+        has_diverged = self._has_scored and not has_score and uses_test_data(metric)
+        self._has_scored |= has_score
         is_ranked = metric == stopping.metric and not has_diverged
         self.log(round=round, stopping_score=score if is_ranked else math.nan, **more)
 
@@ -86,7 +92,7 @@ class _Stopper(rc.Extension, Tolerant):
     ) -> StoppingState:
         """Return the count after a test; one of a model that has not been updated uses up no patience.
 
-        A test that `is_extra` is only due since its round is the last. It must not count if the run is extended.
+        A test that `is_extra` does not count: it is a stand-in's, or only due since its round is the last so far.
         """
         after, version = self.early_stopping.update(before, round, values), self._count_model_updates(round)
         if type(after) is not StoppingState:
@@ -137,8 +143,7 @@ class PeerEarlyStopper(_Stopper, Replica):
     The first of `stopping_peers` decides after each test. The others copy its patience counter, so that the next one
     can take over if it is lost. Nodes in lockstep wait for the decision, and end after the same round. Asynchronous
     nodes do not wait: the decision uses the latest test of each, and they end after their next test. A judge that
-    `holds_run_model`, such as the center of EASGD, decides by its own scores. It is the only one in the others'
-    `stopping_peers`, so no test counts while it is away.
+    `holds_run_model`, such as the center of EASGD, decides by its own scores.
 
     Nodes poll each other's status, because a handler that waited for a round would block pausing and migration.
     """
@@ -166,16 +171,27 @@ class PeerEarlyStopper(_Stopper, Replica):
         self._tested = round, self._values_of(round)
         # In lockstep, the deadline of a round bounds the judge's wait for the nodes, and twice that their wait for it.
         due_s = anyio.current_time() + (self.deadline_s or math.inf)
-        pause_s = FIRST_PAUSE_S
-        while self._judge_id in self.stopping_peers:
+        pauses_s = (min(FIRST_PAUSE_S * 2 ** min(tries, 16), LONGEST_PAUSE_S) for tries in count())
+        while True:
             if self._judge_id == self.id or self._lacks_metric():
                 is_done = await self._try_to_judge(round, is_due=anyio.current_time() >= due_s)
             else:
                 is_done = await self._try_to_follow(round) or anyio.current_time() >= due_s + (self.deadline_s or 0)
             if is_done:
-                return
-            await anyio.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+                break
+            await anyio.sleep(next(pauses_s))
+        due_s = anyio.current_time() + (self.deadline_s or math.inf)
+        while await self._is_alone_in_stopping() and anyio.current_time() < due_s:  # noqa: ASYNC110
+            await anyio.sleep(next(pauses_s))
+
+    async def _is_alone_in_stopping(self) -> bool:
+        """Return whether a judge must not end yet: if it crashed now, the others would go on, and wait for it later."""
+        has_stopped = self.early_stopping.should_stop
+        if not (self.lockstep and self._judge_id == self.id and has_stopped(self.state.stopping)):
+            return False
+        others = self.stopping_peers.others
+        statuses = (await self._ask(others.only(filter(self.trains_with, others)))).values()
+        return bool(statuses) and not any(has_stopped(status.stopping) for status in statuses)
 
     def _lacks_metric(self) -> bool:
         """Return whether an asynchronous node must look for the metric itself, to fail before its last round."""

@@ -17,6 +17,10 @@ from rolecall.learn.pytorch.reading import Inputs, run, set_mode
 class CheckedLookups(TorchFunctionMode):
     """Checks indices under `vmap`, which joins the tables of all clients, so that a wrong index reaches another's."""
 
+    def __init__(self, is_padded: bool) -> None:
+        super().__init__()
+        self._is_padded = is_padded
+
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
@@ -24,9 +28,11 @@ class CheckedLookups(TorchFunctionMode):
         if func is nn.functional.embedding or func is nn.functional.embedding_bag:
             if kwargs.get("padding_idx") is not None:
                 raise CallerError("in a stack, torch would train the row `padding_idx` of an embedding")
-            if kwargs.get("scale_grad_by_freq"):
+            if kwargs.get("scale_grad_by_freq") and self._is_padded:
                 raise CallerError("in a stack, `scale_grad_by_freq` would count the padding of short batches")
             _require_below(args[0], len(args[1]))
+        elif func is torch.embedding:
+            raise CallerError("in a stack, `torch.embedding` does not check its indices. Use `F.embedding`")
         elif func is nn.functional.one_hot:
             _require_below(*args, *(kwargs[name] for name in ("input", "num_classes") if name in kwargs))
         return func(*args, **kwargs)
@@ -70,4 +76,4 @@ def require_idle_padding(outputs: torch.Tensor, refilled: torch.Tensor, sizes: S
     """Raise `CallerError` if the outputs with another padding differ for a real sample."""
     is_real = torch.arange(max(sizes)) < torch.tensor(sizes)[:, None]
     if not torch.allclose(outputs.detach()[is_real], refilled[is_real], atol=1e-6, equal_nan=True):
-        raise CallerError("in some batches the samples affect each other, so short batches cannot be padded")
+        raise CallerError("short batches cannot be padded: the outputs depend on other samples, or on earlier calls")

@@ -32,7 +32,6 @@ from rolecall.learn.model import NO_TENSORS, Trained, TrainingContext, Update, p
 from rolecall.learn.pytorch import stack_checks
 from rolecall.learn.pytorch.batching import Batching
 from rolecall.learn.pytorch.devices import Device, device_here
-from rolecall.learn.pytorch.drawing import DrawStream
 from rolecall.learn.pytorch.entries import Entries
 from rolecall.learn.pytorch.internals import has_step_hooks, tree_map
 from rolecall.learn.pytorch.losses import Criterion
@@ -185,8 +184,7 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
     first, model, results = clients[0], clients[0].model, list[Trained]()
     device, mu = device_here(model.device), first.settings["mu"]
     borrow = partial(model.copies.borrowed, first.state, device, reuse=False)
-    stream = model.batching.stream(first.data, seed=0)  # only to notice draws: each client would need its own
-    with borrow() as module, ExitStack() as stack, stream.drawing():
+    with borrow() as module, ExitStack() as stack:
         is_padded = any(client.sizes != first.sizes for client in clients)
         spare = set_mode(stack.enter_context(borrow()), training=True) if is_padded and _has_own_code(module) else None
         parameters = [*module.parameters()]
@@ -203,7 +201,7 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
         settings = TrainingContext.of(first.data, None, device, round=0, epochs=1, lr=first.settings["lr"], seed=0)
         proximal = Minimization((), mu, module, model.module, model.entries, first.state, settings, 0) if mu else None
         steering = Steering(module, proximal, control) if mu or control is not None else None
-        for done, losses, metrics in _descend(module, spare, state, clients, readers, optimizer, steering, stream):
+        for done, losses, metrics in _descend(module, spare, state, clients, readers, optimizer, steering):
             params = _rows(model.entries.state(module), done)
             memories = _rows((resumed.state() if resumed else NO_TENSORS) | model.entries.personal(module), done)
             means = _rows(steering.mean() if steering else NO_TENSORS, done)
@@ -229,7 +227,6 @@ def _descend(
     readers: Sequence[BatchReader],
     optimizer: Steps,
     steering: Steering | None,
-    stream: DrawStream,
 ) -> Iterator[tuple[range, list[float], list[dict[str, float]]]]:
     """Make all steps. After the last one of some clients, yield their rows, and loss and metrics of their last epoch.
 
@@ -249,21 +246,24 @@ def _descend(
     loss, metrics = model.loss.on(parameters[0].device), accumulators(model.metrics) if first.is_whole else {}
     measurements = [model.batching.prepare_metrics(metrics, model.loss, each.data)() for each in clients if metrics]
     totals, samples = [0.0] * len(clients), [0] * len(clients)
+    stream = model.batching.stream(first.data, seed=0)  # only to notice draws: each client would need its own
     module.train()
     for step, (inputs, targets) in enumerate(_steps(clients, readers)):
         stop_if_cancelled()
         sizes = [client.sizes[step] for client in clients if step < len(client.sizes)]
         active = state if len(sizes) == len(clients) else {name: rows[: len(sizes)] for name, rows in state.items()}
-        refilled = None
-        if spare is not None and min(sizes) != max(sizes):
+        refilled, is_padded = None, min(sizes) != max(sizes)
+        if spare is not None and is_padded:
             with torch.no_grad():
-                refilled = vmap(partial(forward, spare))(active, stack_checks.refill_padding(inputs, sizes))
+                copies = tree_map(torch.clone, active)  # `forward` may write to a parameter
+                refilled = vmap(partial(forward, spare))(copies, stack_checks.refill_padding(inputs, sizes))
         given = inputs if step else tree_map(torch.clone, inputs)  # it may write to them
-        with stack_checks.CheckedLookups():
-            outputs = vmap(partial(forward, module))(active, given)
-        losses = _losses(loss, outputs, targets, sizes)
+        with stream.drawing():
+            with stack_checks.CheckedLookups(is_padded):
+                outputs = vmap(partial(forward, module))(active, given)
+            losses = _losses(loss, outputs, targets, sizes)
         if stream.has_drawn:
-            raise CallerError("the loss or a metric draws random numbers")
+            raise CallerError("the loss draws random numbers")
         for parameter in parameters:
             parameter.grad = None
         losses.sum().backward()  # type: ignore[no-untyped-call]
@@ -353,7 +353,7 @@ def _losses(loss: Criterion, outputs: Any, targets: Any, sizes: Sequence[int]) -
         is_padding = torch.arange(max(sizes)) >= torch.tensor(sizes)[:, None]
         targets = targets.masked_fill(is_padding.to(targets.device), label)
     try:
-        with stack_checks.CheckedLookups():
+        with stack_checks.CheckedLookups(is_padded=False):
             found: torch.Tensor = vmap(loss)(outputs, targets)
     except RuntimeError, ValueError, CallerError:  # it looks at values, as that of `bce` does, or has no targets
         found = torch.stack([loss(*_row((outputs, targets), at, sizes)) for at in range(len(sizes))])

@@ -160,8 +160,9 @@ def with_early_stopping(build: Build, role: rc.RoleSpec, stopper: type[rc.Role])
         build.parameters.values["early_stopping"] = values = dataclasses.asdict(rule)
         element = rc.ElementSpec(EarlyStopping, options={name: f"${{early_stopping.{name}}}" for name in values})
     else:
-        if rule.metric is None and build["main_metric"] is not None and type(rule).score is EarlyStopping.score:
+        if rule.metric is None and build["main_metric"] is not None and getattr(rule, "_scores_by_metric", False):
             main, rule = MainMetric.parse(build["main_metric"]), copy.copy(rule)  # its constructor may be any
-            vars(rule).update(metric=main.name, mode="min" if main.should_fall else "max")
+            object.__setattr__(rule, "metric", main.name)
+            object.__setattr__(rule, "mode", "min" if main.should_fall else "max")
         element = rc.ElementSpec(value=rule)
     return extend_role(role, stopper, early_stopping=element)
