@@ -194,21 +194,22 @@ def test_a_stop_is_forgotten_once_the_run_has_continued_without_early_stopping(m
 @pytest.mark.parametrize("round", [3, 10])
 def test_workers_of_easgd_do_not_stop_the_run_while_the_center_is_away(round):
     options = {"clients": 4, "rounds": 24, "test_every": 1, "tau": 8, "lr": 2.0, "devices": "edge", "network": "wifi"}
+    app = easgd.app(LogisticRegression, "digits", early_stopping=EarlyStopping(3, "loss"), seed=1, **options)
 
-    async def main(stopping):
-        app = easgd.app(LogisticRegression, "digits", early_stopping=stopping, seed=1, **options)
+    async def main():
         async with rc.simulation(app, heartbeat_timeout_s=2, on_failure="rerun") as sim:
             while not any(metric.values.get("round", 0) >= round for metric in sim.metrics):  # noqa: ASYNC110
                 await anyio.sleep(0.01)
             sim.at(sim.time_s).crash("center", for_s=4)
             return await sim.finished()
 
-    history, unstopped = (rc.simulate(partial(main, each), seed=1) for each in (EarlyStopping(3, "loss"), None))
+    history = rc.simulate(main, seed=1)
     assert not any(metric.values.get("stopped_early") for metric in history.metrics)
-    assert history.last("accuracy") == unstopped.last("accuracy")
+    assert {state.round for state in history.states.values()} == {24}
 
 
 @pytest.mark.parametrize("module", [easgd, dpsgd])
+@pytest.mark.filterwarnings("ignore:the simulation ended at")  # the last moment may be after the end
 def test_all_end_together_if_the_judge_crashes_around_its_decision(module, count):
     options = {"clients": 3, "rounds": 300, "test_every": 1, "devices": "edge", "network": "wifi", "seed": 1}
     options |= {"tau": 2} if module is easgd else {}
@@ -218,12 +219,33 @@ def test_all_end_together_if_the_judge_crashes_around_its_decision(module, count
     async def crash(at_s):
         async with rc.simulation(app, heartbeat_timeout_s=2, on_failure="rerun") as sim:
             sim.at(at_s).crash("center" if module is easgd else "node1", for_s=4)
-            return await sim.finished()
+            with anyio.fail_after(20):
+                return await sim.finished()
 
     for delay_s in (0.0005, -0.0005, 0.02, -0.02, 0.04, -0.1)[: count(1, 6)]:
         history = rc.simulate(partial(crash, stop_s + delay_s), seed=1)
         (last,) = {state.round for state in history.states.values()}
         assert last < 300
+
+
+def test_a_judge_that_returns_accepts_the_stop_of_its_successor():
+    class ImprovingOnce(RoundHooks):
+        async def after_round(self, round, params):
+            await super().after_round(round, params)
+            self.log(round=round, f1=float((self.id.home, round) == ("node1", 3)))
+
+    options = {"rounds": 30, "test_every": 1, "devices": "edge", "network": "wifi", "seed": 1}
+    app = dpsgd.app(MODEL, shares(4), early_stopping=EarlyStopping(2, "f1", mode="max"), **options)
+    app = rc.replace(app, "*/worker", rc.RoleSpec(dpsgd.DPSGDNode, extensions=[ImprovingOnce]))
+    verdicts_s = [each.time_s for each in rc.run_sync(app, engine="sim").metrics if "stopping_score" in each.values]
+
+    async def main():
+        async with rc.simulation(app, heartbeat_timeout_s=2, on_failure="rerun") as sim:
+            sim.at(verdicts_s[2] + 0.0001).crash("node1", for_s=4)
+            with anyio.fail_after(20):
+                return await sim.finished()
+
+    assert {state.round for state in rc.simulate(main, seed=1).states.values()} == {3}
 
 
 @pytest.mark.parametrize(("rounds_without_score", "best"), [([4], 5), (range(1, 7), 4)])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import count
 from typing import Final
 
@@ -12,7 +12,7 @@ import msgspec
 from msgspec import structs
 
 import rolecall as rc
-from rolecall.architectures.base.host import is_outdated_test
+from rolecall.architectures.base.host import is_newcomer, is_outdated_test
 from rolecall.architectures.base.peers.replicas import PeerState, Replica
 from rolecall.architectures.base.rounds.coordinators import FederationState, RoundCoordinator
 from rolecall.architectures.base.tolerance import Tolerant
@@ -164,6 +164,16 @@ class PeerEarlyStopper(_Stopper, Replica):
     def _judge_id(self) -> rc.RoleId:
         return next((who for who in self.stopping_peers if self.trains_with(who)), self.id)
 
+    async def _learn_of_stop(self) -> None:
+        if self.lockstep and is_newcomer(self):  # nobody would join its next round, so it would reach no test
+            statuses = (await self._ask(self.stopping_peers.others)).values()
+            self._copy_counts(each for each in statuses if self.early_stopping.should_stop(each.stopping))
+
+    def _copy_counts(self, statuses: Iterable[StoppingStatus]) -> None:
+        for status in statuses:
+            if status.stopping is not None and status.stopping.criterion == self.early_stopping.criterion:
+                self._apply(status.stopping)
+
     async def report_round(self, round: int, params: Tensors) -> None:
         await super().report_round(round, params)
         if not self.is_test_round(round):
@@ -218,9 +228,7 @@ class PeerEarlyStopper(_Stopper, Replica):
         others = self.stopping_peers.others
         replies = await self._ask(others.only(filter(self.trains_with, others)))
         statuses = [await self.stopping_status(), *replies.values()]
-        for status in statuses:
-            if status.stopping is not None and status.stopping.criterion == self.early_stopping.criterion:
-                self._apply(status.stopping)  # a verdict of an earlier judge stands
+        self._copy_counts(statuses)  # a verdict of an earlier judge stands
         if self.lockstep:
             is_silent = any(who in self.stopping_peers for who in replies.failures)
             is_complete = not is_silent and all(one.round >= round and one.judge == self.id for one in statuses)

@@ -34,6 +34,7 @@ class Peer(RejoiningReplica, RoundExchange):
     _common_options: ClassVar[tuple[str, ...]] = ("rounds",)
 
     async def main(self) -> None:
+        await self._learn_of_stop()
         while self.state.round < self.rounds:
             if self.lockstep and self.has_met_again():
                 align_with_checkpoints(self, self.state.round)

@@ -284,6 +284,9 @@ class Replica(RoundHooks, Worker):
             if not self._has_trained:
                 require_transformed(self, "on_client")
 
+    async def _learn_of_stop(self) -> None:
+        """Find out whether the others have stopped early while this node was away; see `PeerEarlyStopper`."""
+
     def trains_with(self, who: rc.RoleId) -> bool:
         """Return whether a peer takes part in the current round, as far as this node knows."""
         return True
