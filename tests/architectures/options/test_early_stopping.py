@@ -284,6 +284,14 @@ def test_a_score_that_a_subclass_computes_is_not_the_main_metric():
     assert rc.run_sync(app, seed=1).main_metric == "client_accuracy"
 
 
+def test_a_subclass_may_stop_peers_at_their_first_test():
+    class AtOnce(EarlyStopping):
+        def should_stop(self, state):
+            return state.best > 0
+
+    assert set(last_rounds(rc.run_sync(build("dpsgd", AtOnce(3, "f1", mode="max")), engine="sim")).values()) == {1}
+
+
 def test_wagma_names_the_lost_link_of_a_partition():
     options = {"clients": 4, "rounds": 20, "test_every": 1, "devices": "edge", "network": "wifi", "seed": 1}
 

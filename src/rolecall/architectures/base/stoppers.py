@@ -167,7 +167,10 @@ class PeerEarlyStopper(_Stopper, Replica):
     async def _learn_of_stop(self) -> None:
         if self.lockstep and is_newcomer(self):  # nobody would join its next round, so it would reach no test
             statuses = (await self._ask(self.stopping_peers.others)).values()
-            self._copy_counts(each for each in statuses if self.early_stopping.should_stop(each.stopping))
+            self._copy_counts(each for each in statuses if self._is_stop(each.stopping))
+
+    def _is_stop(self, stopping: StoppingState | None) -> bool:
+        return stopping is not None and self.early_stopping.should_stop(stopping)
 
     def _copy_counts(self, statuses: Iterable[StoppingStatus]) -> None:
         for status in statuses:
@@ -196,12 +199,11 @@ class PeerEarlyStopper(_Stopper, Replica):
 
     async def _is_alone_in_stopping(self) -> bool:
         """Return whether a judge must not end yet: if it crashed now, the others would go on, and wait for it later."""
-        has_stopped = self.early_stopping.should_stop
-        if not (self.lockstep and self._judge_id == self.id and has_stopped(self.state.stopping)):
+        if not (self.lockstep and self._judge_id == self.id and self._is_stop(self.state.stopping)):
             return False
         others = self.stopping_peers.others
         statuses = (await self._ask(others.only(filter(self.trains_with, others)))).values()
-        return bool(statuses) and not any(has_stopped(status.stopping) for status in statuses)
+        return bool(statuses) and not any(self._is_stop(status.stopping) for status in statuses)
 
     def _lacks_metric(self) -> bool:
         """Return whether an asynchronous node must look for the metric itself, to fail before its last round."""
