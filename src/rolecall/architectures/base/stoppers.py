@@ -201,8 +201,7 @@ class PeerEarlyStopper(_Stopper, Replica):
         """Return whether a judge must not end yet: if it crashed now, the others would go on, and wait for it later."""
         if not (self.lockstep and self._judge_id == self.id and self._is_stop(self.state.stopping)):
             return False
-        others = self.stopping_peers.others
-        statuses = (await self._ask(others.only(filter(self.trains_with, others)))).values()
+        statuses = (await self._ask_partners()).values()
         return bool(statuses) and not any(self._is_stop(status.stopping) for status in statuses)
 
     def _lacks_metric(self) -> bool:
@@ -212,6 +211,10 @@ class PeerEarlyStopper(_Stopper, Replica):
     async def _ask(self, peers: rc.Group[PeerEarlyStopper]) -> rc.Replies[StoppingStatus]:
         deadline_s = self.deadline_s if self.lockstep else self.deadline_s or ANSWER_DEADLINE_S
         return await peers.within(quorum=0, deadline_s=deadline_s).call(PeerEarlyStopper.stopping_status)
+
+    async def _ask_partners(self) -> rc.Replies[StoppingStatus]:
+        others = self.stopping_peers.others
+        return await self._ask(others.only(filter(self.trains_with, others)))
 
     async def _try_to_follow(self, round: int) -> bool:
         """Copy the judge's count; return whether there is nothing more to wait for."""
@@ -227,8 +230,7 @@ class PeerEarlyStopper(_Stopper, Replica):
 
     async def _try_to_judge(self, round: int, *, is_due: bool) -> bool:
         """Judge a round by the tests of all nodes; return whether there is nothing more to wait for."""
-        others = self.stopping_peers.others
-        replies = await self._ask(others.only(filter(self.trains_with, others)))
+        replies = await self._ask_partners()
         statuses = [await self.stopping_status(), *replies.values()]
         self._copy_counts(statuses)  # a verdict of an earlier judge stands
         if self.lockstep:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from operator import itemgetter
 from types import FunctionType, MethodType, ModuleType
@@ -65,7 +65,7 @@ class StackableModel(NamedTuple):
     metrics: Metrics
     device: Device
 
-    def check(self, has_own_training: bool, is_lightning: bool = False) -> None:
+    def check(self, has_own_training: bool, is_lightning: bool) -> None:
         """Raise `ConfigError` for options with which a stack would give other results than single models."""
         optimizer = self.optimizer([*self.module.parameters()], 0.1)
         is_half = any(parameter.element_size() < 4 for parameter in self.module.parameters())
@@ -184,9 +184,8 @@ def _train_stack(clients: Sequence[ClientTraining]) -> list[Trained]:
     first, model, results = clients[0], clients[0].model, list[Trained]()
     device, mu = device_here(model.device), first.settings["mu"]
     borrow = partial(model.copies.borrowed, first.state, device, reuse=False)
-    with borrow() as module, ExitStack() as stack:
-        is_padded = any(client.sizes != first.sizes for client in clients)
-        spare = set_mode(stack.enter_context(borrow()), training=True) if is_padded and _has_own_code(module) else None
+    needs_spare = any(client.sizes != first.sizes for client in clients) and _has_own_code(model.module)
+    with borrow() as module, borrow() if needs_spare else nullcontext() as spare:
         parameters = [*module.parameters()]
         reader = partial(BatchReader, module=module, parameters=parameters, for_function=model.loss.is_function)
         readers = [reader(client.data) for client in clients]
@@ -248,6 +247,8 @@ def _descend(
     totals, samples = [0.0] * len(clients), [0] * len(clients)
     stream = model.batching.stream(first.data, seed=0)  # only to notice draws: each client would need its own
     module.train()
+    if spare is not None:
+        spare.train()
     for step, (inputs, targets) in enumerate(_steps(clients, readers)):
         stop_if_cancelled()
         sizes = [client.sizes[step] for client in clients if step < len(client.sizes)]
@@ -322,13 +323,13 @@ def _steps(clients: Sequence[ClientTraining], readers: Sequence[BatchReader]) ->
         some, active = slice(at, at + count), [client for client in clients if at < len(client.sizes)]
         read = [_read(reader, client.batches[some]) for reader, client in zip(readers, active, strict=False)]
         table = [client.sizes[some] for client in active]
-        is_even = count == 1 and len(set(table)) == 1
-        for batch, row in zip(() if is_even else read, table, strict=False):
-            stack_checks.require_rows(batch, sum(row))
-        inputs, targets = (_joined(part, torch.stack if is_even else torch.cat) for part in zip(*read, strict=True))
-        if is_even:
+        if count == 1 and len(set(table)) == 1:
+            inputs, targets = (_joined(part, torch.stack) for part in zip(*read, strict=True))
             yield inputs, targets
             continue
+        for batch, row in zip(read, table, strict=True):
+            stack_checks.require_rows(batch, sum(row))
+        inputs, targets = (_joined(part, torch.cat) for part in zip(*read, strict=True))
         starts = np.cumsum([0, *map(sum, table)])
         for step in range(len(table[0])):
             sizes = np.array([row[step] for row in table if step < len(row)])
