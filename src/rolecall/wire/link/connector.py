@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from rolecall.core.errors import ConfigError
+from rolecall.core.errors import ConfigError, LifecycleError
 from rolecall.core.on_use import OnUse
 from rolecall.wire.link.handshake_driver import HandshakeDriver, Intent, LinkedAlready, LinkTable
 from rolecall.wire.link.limits import LinkLimits
@@ -46,11 +46,14 @@ class _Busy(TimeoutError):
 
 
 class Connector:
-    """Makes connections for one node; `on_established` is called with each link and the connection that carries it."""
+    """Makes connections for one node.
+
+    `on_connected` is called with each new connection, and `on_established` with a link once that connection carries it.
+    """
 
     __slots__ = (
-        "_answered_s_", "_expected_", "_handshaker", "_limits", "_numbers", "_on_established", "_patience",
-        "_reconnecting_", "_table", "connect", "tls",
+        "_answered_s_", "_expected_", "_handshaker", "_limits", "_numbers", "_on_connected", "_on_established",
+        "_patience", "_reconnecting_", "_table", "connect", "is_stopped", "tls",
     )  # fmt: skip
 
     _answered_s = OnUse(dict[str, float])
@@ -63,11 +66,14 @@ class Connector:
         table: LinkTable,
         limits: LinkLimits,
         patience: Patience,
+        on_connected: Callable[[Connection], None],
         on_established: Callable[[Link, Connection], None],
     ) -> None:
         self._handshaker, self._table, self._limits = handshaker, table, limits
         self._patience = patience
-        self._on_established = on_established
+        self._on_connected, self._on_established = on_connected, on_established
+        self.is_stopped = False
+        """Whether the node has ended its links; a dial would make the peer join a node that is about to be gone."""
         self.tls: LinkTrust | None = None
         self.connect: Callable[[str], Awaitable[Connection]] | None = None
         """What makes a connection, if not gRPC."""
@@ -84,6 +90,7 @@ class Connector:
         for attempt in range(attempts):
             if attempt:
                 await asyncio.sleep(min(self._limits.dial_pause_s * 2 ** (attempt - 1), _PAUSE_MAX_S))
+            self._check_running(address)
             try:
                 # A new number, since the peer refuses one below that of a handshake that was abandoned meanwhile.
                 return await self._attempt(Intent(address, next(self._numbers), 0, name=name))
@@ -92,6 +99,7 @@ class Connector:
                     return link
                 problem, last = f"node {found.peer.name!r} was about to open the link itself, but did not", _Busy()
             except (LinkRefused, Malformed, ConnectionClosed, OSError) as error:
+                self._check_running(address)
                 problem, last = self._problem(error, attempt), error
         is_refused, is_busy = isinstance(last, ConnectionRefusedError), isinstance(last, _Busy)
         raise Unreachable(
@@ -106,6 +114,10 @@ class Connector:
     def answered_s(self, name: str) -> float:
         """Return when a node without a link last answered a step of a dial; minus infinity if it has not."""
         return self._answered_s.get(name, -inf)
+
+    def _check_running(self, address: str) -> None:
+        if self.is_stopped:
+            raise LifecycleError(f"{address} is not dialled, since this node is stopping.")
 
     def _check_allowed(self, address: str) -> None:
         host, _ = parse_address(address)
@@ -146,6 +158,9 @@ class Connector:
         try:
             async with asyncio.timeout(timeout_s) as timeout:
                 connection = await self._connect(intent.address)
+                self._on_connected(connection)
+                if self.is_stopped:
+                    connection.abort("the node has stopped")
                 note_answer(timeout_s)
                 link = await self._shake_hands(connection, intent, lambda: note_answer(self._patience.longest_s))
         except TimeoutError:

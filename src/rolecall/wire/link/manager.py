@@ -70,8 +70,8 @@ class LinkManager:
 
     __slots__ = (
         "_buffer_pool", "_clock", "_closing", "_connections", "_connector", "_flusher", "_handshaker", "_listeners_",
-        "_on_link", "_on_lost", "_on_refused", "_on_silence", "_pace_of", "_patience", "_secret", "_table", "_tasks_",
-        "_tls", "check_request", "heartbeat_timeout_s", "limits", "me", "process", "services",
+        "_on_link", "_on_lost", "_on_refused", "_on_silence", "_pace_of", "_patience", "_prune_at", "_secret", "_table",
+        "_tasks_", "_tls", "check_request", "heartbeat_timeout_s", "limits", "me", "process", "services",
         "shared_memory", "ticker", "trust",
     )  # fmt: skip
 
@@ -109,12 +109,15 @@ class LinkManager:
         self._table = LinkTable(me, self.limits.links, replaces=self.limits.replaces)
         self._handshaker = HandshakeDriver(self, secret, self._table, self._new_link, self.shared_memory)
         self._patience = Patience(self.limits.handshake_s, lambda: self.heartbeat_timeout_s)
-        self._connector = Connector(self._handshaker, self._table, self.limits, self._patience, self._established)
+        self._connector = Connector(
+            self._handshaker, self._table, self.limits, self._patience, self._track, self._established
+        )
         self._flusher, self._buffer_pool = FlushScheduler(), BufferPool(self.limits.reused_bytes)
         self._clock = asyncio.get_running_loop().time
         self.ticker = PeriodicTimer(self.limits.heartbeat_s, self._tick, self._stalled)
         self._pace_of: Callable[[identity.NodeIdentity], Pace | None] | None = None
         self._connections: dict[Connection, None] = {}
+        self._prune_at = 0
         self._closing = False
 
     async def __aenter__(self) -> Self:
@@ -213,7 +216,8 @@ class LinkManager:
 
         Where there is a link already, or comes about meanwhile by the other side's dial, that is it. Raises
         `ConfigError` for an address that may not be dialled, `LinkRefused` when the node there does not want a link
-        or is not the right one, `Unreachable` when there is none after so many attempts (`LinkLimits`).
+        or is not the right one, `Unreachable` when there is none after so many attempts (`LinkLimits`), and
+        `LifecycleError` once this node has closed.
         """
         return await self._connector.dial(address, name, attempts)
 
@@ -308,10 +312,15 @@ class LinkManager:
             link.pace = self._pace_of(peer)
         return link
 
-    def _established(self, link: Link, connection: Connection) -> None:
-        if len(self._connections) >= len(self._table.links) * 5 // 4:  # seldom where there are thousands
+    def _track(self, connection: Connection) -> None:
+        """Keep a connection until it is gone, so that none outlasts `close`, and then the event loop."""
+        if len(self._connections) >= self._prune_at:
             self._connections = {old: None for old in self._connections if not old.gone}
+            self._prune_at = len(self._connections) * 5 // 4  # seldom where there are thousands
         self._connections[connection] = None
+
+    def _established(self, link: Link, connection: Connection) -> None:
+        self._track(connection)
         if self._table.to(link.peer) is link:
             logger.debug("%s: connected again, by %s", link.peer.name, connection.remote)
         elif self._closing:
@@ -445,6 +454,10 @@ class LinkManager:
             pass
 
     async def _finish(self) -> None:
+        self._connector.is_stopped = True
+        for connection in list(self._connections):
+            if connection.closed is None:  # the links have ended, so it is in a handshake
+                connection.abort("the node has stopped")
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

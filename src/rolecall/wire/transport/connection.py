@@ -195,7 +195,7 @@ class Connection:
         """End the connection once what was written is on its way; the reader is not told."""
         self._dropped = True
         self._end(reason)
-        self._stream.connection.transport.close()
+        self._stream.connection.close_transport()
         self._release()
 
     def abort(self, reason: str) -> None:

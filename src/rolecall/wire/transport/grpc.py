@@ -70,7 +70,7 @@ def open_channel(host: str, port: int, tls: ssl.SSLContext | None, *, uses_proxy
 
 
 def close_channel(channel: Channel) -> None:
-    """Close a channel without awaiting the other side's end of TLS, which would outlast a command's event loop."""
+    """Close a channel without awaiting the other side's end of TLS, which could outlast the event loop."""
     if (protocol := get_protocol(channel)) is not None:
         protocol.connection.transport.abort()
     channel.close()
@@ -108,10 +108,10 @@ async def connect(host: str, port: int, tls: ssl.SSLContext | None, *, uses_prox
         problem = f"the certificate of the remote node is not acceptable: {error.verify_message}"
         raise LinkRefused(format_address(host, port), "certificate", problem) from None
     except (StreamTerminatedError, H2Error) as error:
-        channel.close()
+        close_channel(channel)
         raise ConnectionClosed(str(error) or type(error).__name__) from None
     except BaseException:
-        channel.close()
+        close_channel(channel)
         raise
     return Connection(get_stream(call), release=channel.close)
 

@@ -18,6 +18,7 @@ import threading
 from asyncio import BaseTransport, Transport
 from collections.abc import Callable, Sequence
 from functools import cache
+from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, cast
 
 from grpclib.client import Channel
@@ -339,6 +340,17 @@ class TunedConnection(Connection):
             raise ConnectionResetError("The connection was lost before a stream could begin on it.")
         return TunedStream(self, self._connection, transport, stream_id=stream_id, wrapper=wrapper)
 
+    def close_transport(self) -> None:
+        """Close the transport once; after a second time, asyncio's TLS ignores `abort` and fails `get_extra_info`."""
+        if not self.transport.is_closing():
+            self.transport.close()
+
+    def close(self) -> None:
+        """See grpclib."""
+        if hasattr(self, "_transport"):
+            self._transport = cast(Transport, SimpleNamespace(close=self.close_transport))
+        super().close()
+
     def pause_writing(self) -> None:
         """See grpclib."""
         super().pause_writing()
@@ -453,6 +465,8 @@ class TunedChannel(Channel):
 
     proxy: str | None = None
     """The URL of the proxy to connect through; only with TLS."""
+    newest: TunedProtocol | None = None
+    """The protocol of the last attempt to connect; grpclib knows none whose attempt was cancelled."""
 
     async def _create_connection(self) -> H2Protocol:
         async def start(connection: socket.socket) -> H2Protocol:
@@ -470,7 +484,8 @@ class TunedChannel(Channel):
 
     def _protocol_factory(self) -> H2Protocol:
         original = super()._protocol_factory()
-        return TunedProtocol(original.handler, original.config, original.h2_config)
+        self.newest = TunedProtocol(original.handler, original.config, original.h2_config)
+        return self.newest
 
 
 class TunedServer(Server):
@@ -495,7 +510,8 @@ class TunedServer(Server):
 
 def get_protocol(channel: Channel) -> TunedProtocol | None:
     """Return the protocol of a `TunedChannel`, or None before it has connected."""
-    return cast(TunedProtocol | None, channel._protocol)
+    protocol = cast(TunedChannel, channel).newest
+    return protocol if hasattr(protocol, "connection") else None
 
 
 def get_stream(call: Any) -> TunedStream:
