@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import asynccontextmanager, suppress
 
+import anyio
 import pytest
 
 from rolecall.core.errors import LifecycleError, RolecallError
+from rolecall.runtime.hosting.node import Node
+from rolecall.runtime.remote.network import NodeNetwork
 from rolecall.wire.link.manager import LinkLimits
 from rolecall.wire.transport.certificates import create_authority, issue
 from rolecall.wire.transport.identity import LinkRefused
@@ -59,10 +63,10 @@ class Line:
 
 
 @asynccontextmanager
-async def two_nodes(linked, files):
+async def two_nodes(linked, files, limits=LIMITS):
     async with linked() as net:
         b = await net.node("b", tls=files["b"], limits=LIMITS)
-        a = await net.node("a", tls=files["a"], limits=LIMITS, listen=False)
+        a = await net.node("a", tls=files["a"], limits=limits, listen=False)
         line = Line(b.address)
         server = await asyncio.start_server(line.accept, "127.0.0.1", 0)
         line.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -108,3 +112,47 @@ async def test_a_closed_node_dials_nobody(linked, files):
             await a.manager.dial(line.address)
         assert not line.tasks
         assert not b.met
+
+
+@pytest.mark.parametrize(("scope_s", "timeout_s"), [(0, None), (0.05, None), (None, 0.05)])
+async def test_a_cancelled_close_ends_the_connections_and_the_listener(linked, files, scope_s, timeout_s):
+    async with two_nodes(linked, files, LinkLimits(close_s=WAIT_S * 2)) as (a, _, line):
+        host, port = (await a.manager.listen()).split(":")
+        link = await a.manager.dial(line.address)
+        await link.acknowledged()
+        line.is_deaf = True
+        with anyio.move_on_after(scope_s), suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await a.manager.close()
+        assert await line.count_open() == 0
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection((host, int(port))).close()
+
+
+async def test_a_closing_node_does_not_take_the_peer_that_it_dials_for_lost():
+    told = []
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        async with Node("a") as node:
+            async with NodeNetwork(
+                node, secret=b"a secret of one run", on_lost=lambda *loss: told.append(loss), on_unknown=told.append
+            ) as links:
+                links.add_contacts({"b": f"127.0.0.1:{silent.getsockname()[1]}"})
+                assert links._reach("b")  # as the first message to it does
+                await asyncio.sleep(0.05)
+            await asyncio.sleep(0.05)
+    assert told == []
+
+
+async def test_the_connections_of_many_nodes_that_have_left_are_released(linked):
+    async with linked() as net:
+        hub = await net.node("hub")
+        many = [await net.node(f"node{number}", listen=False) for number in range(41)]
+        for node in many[:-1]:
+            await node.manager.dial(hub.address)
+        await net.until(lambda: len(hub.manager.links) == 40)
+        connections = [link.connection for link in hub.manager.links.values()]
+        for node in many[:-1]:
+            await node.manager.close()
+        await net.until(lambda: all(each.gone for each in connections))
+        await many[-1].manager.dial(hub.address)
+        assert len(hub.manager._connections) == 1

@@ -70,3 +70,19 @@ async def test_waiting_tls_connections_are_accepted_together():
         count = len(accepted)
         await listener.close()
     assert count == 20
+
+
+@pytest.mark.every_loop
+@pytest.mark.parametrize("iterations", range(6))
+async def test_a_plain_connection_that_arrives_as_it_closes_is_ended_while_the_loop_runs(iterations):
+    listener = Listener(lambda connection: asyncio.sleep(0), tls=None, connections=10, handshake_s=5)
+    host, _, port = (await listener.start("127.0.0.1", 0)).rpartition(":")
+    with socket.create_connection((host, int(port))) as client:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await listener.close()
+        client.setblocking(False)
+        with suppress(ConnectionResetError):
+            async with asyncio.timeout(5):  # which passes if the connection is still open
+                while await asyncio.get_running_loop().sock_recv(client, 4096):
+                    pass

@@ -175,7 +175,7 @@ class RelationshipError(CallerError):
 
 
 class LifecycleError(CallerError):
-    """Raised when a role is asked for something that its status does not allow."""
+    """Raised when a role or a node is asked for something that its status does not allow."""
 
 
 # ---------------------------------------------------------------------------------------------- calling

@@ -20,7 +20,7 @@ from rolecall.app.spec import App
 from rolecall.app.structure import calls, device_of, first_nodes, network_of
 from rolecall.core.anyio_internals import run_in_thread
 from rolecall.core.channels import service
-from rolecall.core.errors import NodeLost, RolecallError, list_some
+from rolecall.core.errors import LifecycleError, NodeLost, RolecallError, list_some
 from rolecall.core.ids import RoleId
 from rolecall.core.records import SIMULATION, Metric, Observer, Record
 from rolecall.engines.conductor.conductor import Conductor
@@ -427,6 +427,8 @@ class ConductedWorld(WorldEngine):
             while not self.over.is_set():
                 try:
                     return await links.dial_patiently(conductor.home, address)
+                except LifecycleError:  # it is stopping
+                    return
                 except RolecallError:
                     if node.incarnation == 1:
                         raise

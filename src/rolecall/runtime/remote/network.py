@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
-from rolecall.core.errors import NodeLost, RolecallError, RoleLost
+from rolecall.core.errors import LifecycleError, NodeLost, RolecallError, RoleLost
 from rolecall.core.ids import RoleId
 from rolecall.runtime.messaging.directory import LocalNode, LocalRole
 from rolecall.runtime.remote.named import RoleNames
@@ -367,6 +368,8 @@ class NodeNetwork:
         """Make a link to a node; go another way where its address leads nowhere, or be patient if there is none."""
         try:
             await self.dial(peer, address)
+        except LifecycleError:  # this node is stopping, which says nothing of the peer
+            pass
         except RolecallError as error:
             is_gone = isinstance(error, LinkRefused) and error.code in GONE_CODES
             is_final = is_gone or _is_full(error)  # a relay would hide that a limit is too low
@@ -375,7 +378,8 @@ class NodeNetwork:
             try:
                 if is_final:
                     raise
-                await self.dial_patiently(peer, address)
+                with suppress(LifecycleError):
+                    await self.dial_patiently(peer, address)
             except RolecallError as problem:
                 if peer not in self.manager.links:
                     self._mark_lost(peer, str(problem), may_return=not is_final)

@@ -9,6 +9,7 @@ from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+import anyio
 import msgspec
 
 from rolecall.core.errors import ConfigError, LifecycleError
@@ -394,6 +395,7 @@ class LinkManager:
         """Let go of a link, and tell if this side has not closed it."""
         known = self._table.links.get(link.peer.name) is link
         self._table.remove(link, fence=how == "lost")
+        self._prune_at -= 1
         level = logging.WARNING if how == "lost" else logging.INFO
         logger.log(level, "%s: %s: %s", link.peer.name, "lost" if how == "lost" else "closed", reason)
         if how != "closed" and known and link.confirmed:
@@ -460,15 +462,20 @@ class LinkManager:
                 connection.abort("the node has stopped")
         for task in list(self._tasks):
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
         try:
+            with anyio.CancelScope(shield=True):  # `gather` would raise a cancellation that no scope takes for its own
+                await asyncio.gather(*self._tasks, return_exceptions=True)
             async with asyncio.timeout(self.limits.close_s):
                 for connection in list(self._connections):
                     await connection.wait_gone()
         except TimeoutError:
+            pass
+        finally:  # also when the run is aborted: uvloop cannot close with a connection that is still open
             for connection in self._connections:
-                connection.abort("the node has stopped")
-        for listener in self._listeners:
-            await listener.close()
-        if self.trust is not None:
-            await self.trust.save()
+                if not connection.gone:
+                    connection.abort("the node has stopped")
+            with anyio.CancelScope(shield=True):
+                for listener in self._listeners:
+                    await listener.close()
+                if self.trust is not None:
+                    await self.trust.save()

@@ -37,7 +37,7 @@ from rolecall.wire.transport.health import EncodedMessage, HealthService, receiv
 from rolecall.wire.transport.identity import LinkRefused, NothingSent, PeerCertificate, telling
 from rolecall.wire.transport.patience import Patience
 from rolecall.wire.transport.proxy import find_proxy
-from rolecall.wire.transport.sockets import accept_connection, format_address, keep_from_children
+from rolecall.wire.transport.sockets import accept_connection, close_server, format_address, keep_from_children
 
 CONNECT: Final = "/rolecall.v1.Link/Connect"
 _REVOKE: Final = "/rolecall.v1.Link/Revoke"
@@ -220,10 +220,7 @@ class Listener:
     async def close(self) -> None:
         """Listen no more, and end all connections."""
         if self._plain is not None:
-            try:
-                await _finish_accepting(self._plain)
-            finally:
-                self._plain.close()
+            await close_server(self._plain)
         if self._accepting is not None:  # first, so that every handshake has begun, and closes its socket if cancelled
             self._accepting.cancel()
             await asyncio.gather(self._accepting, return_exceptions=True)
@@ -348,15 +345,6 @@ class Listener:
         timer = self._protocols.pop(protocol, None)
         if timer is not None:
             timer.cancel()
-
-
-async def _finish_accepting(server: asyncio.Server) -> None:
-    """Accept no more, and let the accepted connections get their protocols: a closed server would leave them open."""
-    if isinstance(loop := asyncio.get_running_loop(), asyncio.SelectorEventLoop):
-        for each in server.sockets:
-            loop.remove_reader(each.fileno())
-        for _ in range(2):  # one iteration creates the transport, and the next calls `connection_made`
-            await asyncio.sleep(0)
 
 
 async def _listening(host: str, port: int) -> socket.socket:

@@ -346,7 +346,7 @@ class TunedConnection(Connection):
             self.transport.close()
 
     def close(self) -> None:
-        """See grpclib."""
+        """See grpclib, which would close the transport even if it is closing already."""
         if hasattr(self, "_transport"):
             self._transport = cast(Transport, SimpleNamespace(close=self.close_transport))
         super().close()

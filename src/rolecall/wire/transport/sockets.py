@@ -74,6 +74,20 @@ async def accept_connection(listening: socket.socket) -> tuple[socket.socket, An
             loop.remove_reader(descriptor)
 
 
+async def close_server(server: asyncio.Server) -> None:
+    """Accept no more, and let the accepted connections get their protocols, through which they can be ended."""
+    try:
+        if isinstance(loop := asyncio.get_running_loop(), asyncio.SelectorEventLoop):
+            for each in server.sockets:  # once closed, this loop's server would leave them open
+                loop.remove_reader(each.fileno())
+        else:
+            server.close()
+        for _ in range(2):  # one iteration creates the transport, and the next calls `connection_made`
+            await asyncio.sleep(0)
+    finally:
+        server.close()
+
+
 def describe_os_error(error: OSError) -> str:
     """Return why a connection failed. The resolver and TLS have error numbers of their own."""
     if isinstance(error, socket.gaierror):

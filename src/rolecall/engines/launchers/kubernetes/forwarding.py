@@ -14,7 +14,7 @@ import anyio
 
 from rolecall.core.errors import ConfigError
 from rolecall.engines.launchers.kubernetes.api import KubernetesApi
-from rolecall.wire.transport.sockets import format_address
+from rolecall.wire.transport.sockets import close_server, format_address
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +59,8 @@ async def forward(api: KubernetesApi, pod: str, port: int) -> AsyncIterator[str]
     try:
         yield format_address(*server.sockets[0].getsockname()[:2])
     finally:
-        server.close()
+        with anyio.CancelScope(shield=True):
+            await close_server(server)
         await _cancel(relays)
 
 
