@@ -63,6 +63,31 @@ def test_clipping_is_refused_if_an_aggregator_for_other_shapes_is_put_in_later(m
         rc.run_sync(app, engine="sim")
 
 
+@pytest.mark.parametrize("setting", ["upload=half", "download=half", "privacy=local"])
+def test_an_override_of_the_run_is_refused_for_other_shapes_too(setting, monkeypatch):
+    example = load("heterofl", monkeypatch)
+    model, narrow = (rc.ElementSpec(factory=example.make_model, options={"width": width}) for width in (64, 16))
+    word, roles = setting.partition("=")[0], {"trainer": example.NarrowTrainer, "aggregator": example.CornerAggregator}
+    app = fedavg.app(model, "digits", clients=4, rounds=2, **roles, **{word: "none"})
+    with pytest.raises(ApplicationFailed, match=f"{word}: CornerAggregator takes updates of other shapes"):
+        rc.run_sync(rc.replace(app, "client1/trainer", model=narrow), engine="sim", overrides=[setting])
+
+
+@pytest.mark.parametrize(("width", "has_held_out", "warns"), [(4, True, True), (64, True, False), (4, False, False)])
+def test_compare_warns_if_it_tests_narrow_clients_with_the_wide_model(width, has_held_out, warns, monkeypatch, caplog):
+    example = load("heterofl", monkeypatch)
+    first, second = (learn.shard("digits", "iid", index, 20, 0) for index in range(2))
+
+    def build(model, data, **options):
+        app = fedavg.app(model, data, trainer=example.NarrowTrainer, aggregator=example.CornerAggregator, **options)
+        own = rc.ElementSpec(factory=example.make_model, options={"width": width})
+        return rc.replace(app, "client2/trainer", model=own)
+
+    data, test = ([(first, second)] * 2, {}) if has_held_out else ([first, first], {"test": second})
+    rc.compare({"narrow": build}, rc.ElementSpec(factory=example.make_model), data, rounds=1, seeds=1, **test)
+    assert ("the model of client2/trainer has other shapes" in caplog.text) == warns
+
+
 def test_updates_of_other_shapes_work_with_what_acts_on_the_merged_model(monkeypatch):
     example = load("heterofl", monkeypatch)
 

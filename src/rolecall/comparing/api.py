@@ -31,6 +31,7 @@ from rolecall.comparing.measuring import (
     hold_out_everywhere,
     make_cluster_reader,
     sends_no_model,
+    warn_of_other_shapes,
 )
 from rolecall.comparing.meter import BudgetUnit, Measured, Point, measure
 from rolecall.comparing.planning import (
@@ -284,6 +285,7 @@ def measure_application(
         model = made_model(element.value) if make is None else make(**element.options)
     if on_clients:
         app, held_out = hold_out_everywhere(remove_testers(app))
+        warn_of_other_shapes(hostings, held_out, seed)
         reader = make_cluster_reader(app)
         return measure(app, model=model, test=held_out, read_data=reader, on_point=on_point, **measuring)
     given = work.options.get("test")
@@ -294,6 +296,7 @@ def measure_application(
             raise ConfigError("compare", "there is no test data to compare the models on", hint="Give test=")
     test = test_set(given) if test is None else test  # type: ignore[arg-type]
     held_out = find_held_out(app, is_on_demand=callable(work.data))
+    warn_of_other_shapes(hostings, held_out, seed)
     return measure(remove_testers(app), model=model, test=test, held_out=held_out, on_point=on_point, **measuring)
 
 

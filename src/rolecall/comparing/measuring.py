@@ -8,7 +8,7 @@ from functools import cache
 from inspect import getattr_static
 from itertools import combinations, count, islice
 from statistics import fmean
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -28,6 +28,7 @@ from rolecall.comparing.meter import measure as measure
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
 from rolecall.core.ids import RoleId
+from rolecall.core.notices import warn_once
 from rolecall.core.protocols import conforms
 from rolecall.core.randomness import ShortSeed, is_packaged, seed_for
 from rolecall.core.tensors import Tensors
@@ -36,6 +37,9 @@ from rolecall.engines.run import History
 from rolecall.learn import DEFAULT_BATCH_SIZE, Dataset, Scorable, Trainable, hold_out, lr_at, shard, train
 from rolecall.runtime.hosting.elements import ElementSource, built
 from rolecall.runtime.hosting.role_host import ResolvedRole
+
+_BUILT_MODELS: Final = 16
+"""How many models are built to compare their shapes; each client may have options of its own."""
 
 
 class ModelQuality(msgspec.Struct, frozen=True, kw_only=True):
@@ -99,6 +103,23 @@ def build_element(hostings: dict[RoleId, ResolvedRole], slot: str, seed: int) ->
     """Return the element `slot` of the first role that has one, as the run builds it; None if no role has one."""
     source = next((hosting.elements[slot] for hosting in hostings.values() if slot in hosting.elements), None)
     return None if source is None else _element(source, slot, seed)
+
+
+def warn_of_other_shapes(hostings: dict[RoleId, ResolvedRole], clients: Iterable[RoleId], seed: int) -> None:
+    """Warn if a client's model has other shapes than the first role's, with which a comparison tests all clients."""
+    sources = {role: each.elements["model"] for role, each in hostings.items() if "model" in each.elements}
+    distinct: dict[object, RoleId] = {}
+    for role in (*islice(sources, 1), *filter(sources.__contains__, clients)):
+        source = sources[role]
+        distinct.setdefault(source.identity() if source.identity else id(source.make), role)
+    first = None
+    for role in islice(distinct.values(), _BUILT_MODELS if len(distinct) > 1 else 0):
+        model = _element(sources[role], "model", seed)
+        spec = model.parameters().spec if conforms(model, Trainable) else first
+        if spec != (first := first or spec):
+            problem = "has other shapes than the global one, which is tested on its held-out data instead"
+            warn_once(f"compare: the model of {role} {problem}. For its own scores, use rc.run and `client_accuracy`.")
+            return
 
 
 def has_personal_clients(app: App) -> bool:

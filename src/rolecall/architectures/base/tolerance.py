@@ -9,7 +9,7 @@ from inspect import getattr_static
 from typing import Any, Final, TypeVar, cast
 
 import rolecall as rc
-from rolecall.architectures.base.building.needs import Need, find_needs
+from rolecall.architectures.base.building.needs import Need, check_combination, find_needs, list_update_parts
 from rolecall.architectures.base.deferred import DeferredWork
 from rolecall.architectures.base.host import (
     awaiting_return,
@@ -144,10 +144,10 @@ class Tolerant(rc.Role):
         replies = await self.answers(call, round)
         received = {who: await self._receive_result(who, sent, like, round) for who, sent in replies.items()}
         good, invalid = await self.compute(split_updates, received, like, cost=0)
-        if invalid and await self._accepts_other_shapes():
-            if has_transforms(self, "on_server"):  # the builder refuses it, but `rc.replace` can put such a role in
-                problem = "`on_server` needs an update's difference from the model, and updates may have other shapes"
-                raise rc.errors.ConfigError("transforms", problem, hint="Transform `on_result`, or remove it")
+        has_misfits = invalid or any(isinstance(each, rc.errors.CallerError) for each in replies.failures.values())
+        if has_misfits and (who := (await self._find_merging_needs()).get("other_shapes")):
+            # The builder checks this too, but `rc.replace` and a run's overrides come after it.
+            check_combination(aggregator={"other_shapes": who}, **list_update_parts(self))
             good, invalid = await self.compute(_split_by_own_shapes, received, like, cost=0)
         problems = {who: self.fault(sent, like) for who, sent in good.items()}
         invalid |= {who: InvalidUpdate(who, problem) for who, problem in problems.items() if problem is not None}
@@ -161,8 +161,8 @@ class Tolerant(rc.Role):
             return await transform_result(self, "on_server", sent, like, round, who)
         return sent
 
-    async def _accepts_other_shapes(self) -> bool:
-        return "other_shapes" in find_needs(self)
+    async def _find_merging_needs(self) -> dict[str, str]:
+        return find_needs(self)
 
     def _require_server_transforms(self) -> None:
         """Raise `ConfigError` after a round whose updates were collected by an override, without the transforms."""

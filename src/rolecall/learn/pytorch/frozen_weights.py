@@ -19,6 +19,7 @@ from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.modules import duplicate
 
 CURE: Final = "Give `TorchModel` exchange='*' to send it, or local= and its name to keep it at each client"
+_KEEP_APART: Final = "If eval() merges an adapter into it, switch that off, as with loralib's merge_weights=False."
 
 
 class FrozenWeights:
@@ -40,6 +41,9 @@ class FrozenWeights:
         originals = self._find_originals(module)
         self._is_empty = not originals
         self.has_only_changing = all(name in changing for name, _ in module.named_parameters())
+        owners = (module.get_submodule(name.rpartition(".")[0]) for name in originals)
+        self.may_merge = any(type(layer).train is not nn.Module.train for layer in owners)
+        """Whether a layer's `train()` may write to its frozen weight; no trial shows that while adapters are 0."""
         self._checksums = {} if is_private else _checksums_by_name(originals)
         self._working: dict[torch.device, dict[str, torch.Tensor]] = {}
         self._locks: dict[torch.device, TurnLock] = {}
@@ -94,7 +98,8 @@ class FrozenWeights:
                 changed += _find_changes(weights, self._checksums)
         if changed:
             problem = f"{changed[0]!r} requires no gradient, so all roles of this process share it, and one changed it"
-            raise CallerError(f"{type(module).__name__}: {problem}. {CURE}.")
+            cure = f"{_KEEP_APART} {CURE}" if self.may_merge else CURE
+            raise CallerError(f"{type(module).__name__}: {problem}. {cure}.")
 
     def allow_changes(self) -> None:
         """Stop relying on the first values, because the user has been given the module."""

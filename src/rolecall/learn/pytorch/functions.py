@@ -85,7 +85,8 @@ def measured_by(
     anything else.
     """
     try:
-        found = function(module, loader, context)
+        with torch.set_grad_enabled(torch.is_grad_enabled()):  # the mode belongs to the thread, which others use next
+            found = function(module, loader, context)
     except StopIteration as error:  # which a coroutine would turn into a RuntimeError
         cause = f"{option}= raised StopIteration, and its loader has {len(loader)} batch{'es' * (len(loader) != 1)}"
         cure = "Read no more than len(loader), which is `local_steps` where a round is a number of steps"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
@@ -52,9 +52,9 @@ class Optimization:
         self._reads_trainer = False
         self._resumed: list[Resumed] = []
         self._schedule: ResumedSchedule | None = None
-        self._has_scheduler = False
         self._has_rate = False
         self._first_rates: list[tuple[dict[str, Any], float]] = []
+        self._scheduled: set[int] = set()  # the ids of the groups that a scheduler sets the rate of
         self._trained_at_start: set[int] = set()
         self._first_sums: list[list[int]] = []
         self._left_out: dict[str, Any] = {}  # the frozen parameters, which the built-in SGD does not take
@@ -96,7 +96,6 @@ class Optimization:
         if self._by_steps and not self._module.automatic_optimization:
             self._first_sums = _sum_trained(trainer)
         configs = trainer.lr_scheduler_configs
-        self._has_scheduler = bool(configs)
         for config in configs:
             self._check(config)
             config.strict = False  # one that monitors a validation metric is skipped, with Lightning's warning
@@ -111,6 +110,8 @@ class Optimization:
                 if self._schedule.has_changed:
                     problem = "has other settings than before, but continues from the saved learning rate"
                     warn_once(f"{self._name}'s scheduler {problem}. {_SCHEDULE_BY_ROUND}.")
+        self._first_rates = [(group, float(group.get("lr") or 0)) for group in _list_groups(trainer.optimizers)]
+        self._scheduled = set(map(id, _list_groups(config.scheduler.optimizer for config in configs)))
 
     def _follow_added_groups(self, trainer: Any) -> None:
         wrappers = self._module.optimizers()  # they have the optimizers' classes, but not methods set on an instance
@@ -121,31 +122,36 @@ class Optimization:
                 wrapper.add_param_group = optimizer.add_param_group
 
     def _check(self, config: Any) -> None:
+        hint = _SCHEDULE_BY_ROUND
         if self._by_steps and self._reads_trainer:
             problem = "takes its length from `self.trainer`, which runs only a few steps at a time in this architecture"
         elif self._by_steps and config.interval != "step":
             problem = "steps by epoch, and this architecture counts steps only"
+            if not self._module.automatic_optimization:
+                hint = f"If training_step steps it, return it in a dict with 'interval': 'step'. {hint} otherwise"
         elif self._keep and config.frequency != 1:
             problem = f"has the frequency {config.frequency}, which Lightning counts again in each round"
         else:
             return
-        raise ConfigError("TorchModel", f"{self._name}'s scheduler {problem}", hint=_SCHEDULE_BY_ROUND)
+        raise ConfigError("TorchModel", f"{self._name}'s scheduler {problem}", hint=hint)
 
     def note_rate(self, trainer: Any, *_: Any) -> None:
-        """Note whether the next batch is trained with a learning rate above 0, and the rates of the first."""
-        groups = [group for each in trainer.optimizers for group in each.param_groups]
-        self._has_rate |= any(group.get("lr") != 0 for group in groups)
-        self._first_rates = self._first_rates or [(each, float(each.get("lr") or 0)) for each in groups]
+        """Note whether the next batch is trained with a learning rate above 0."""
+        self._has_rate |= any(group.get("lr") != 0 for group in _list_groups(trainer.optimizers))
 
     def report_schedule(self, round: int) -> None:
         """After a round, warn of a schedule that stands at 0 or restarts; raise `ConfigError` if it does both."""
-        if not self._has_scheduler:
-            if round > 1 and any(float(group.get("lr") or 0) != first for group, first in self._first_rates):
-                cure = "Return a scheduler from configure_optimizers, and give the builder keep_optimizer=True"
-                problem = "which restarts in each round unless it is computed from a buffer"
-                warn_once(f"{self._name} changes its learning rate by itself, {problem}. {cure}.")
+        unscheduled = (each for each in self._first_rates if id(each[0]) not in self._scheduled)
+        if round > 1 and any(float(group.get("lr") or 0) != first for group, first in unscheduled):
+            cure = "Return a scheduler from configure_optimizers, and give the builder keep_optimizer=True"
+            problem = "which restarts in each round unless it is computed from a buffer"
+            warn_once(f"{self._name} changes its learning rate by itself, {problem}. {cure}.")
+        if not self._scheduled:
             return
         if self._schedule is not None:
+            if (lost := self._schedule.find_lost()) is not None:
+                cure = "Keep its state in numbers that its constructor sets"
+                warn_once(f"{self._name}'s scheduler changes {lost!r}, which restarts in each round. {cure}.")
             if self._schedule.has_passed_its_end():
                 cure = "Make T_max as long as all rounds together; `self.trainer` knows only one"
                 warn_once(f"{self._name}'s cosine schedule has passed its end, so the rate rises again. {cure}.")
@@ -219,6 +225,10 @@ class PrivateSteps:
         """Undo Lightning's division, so that each sample's gradient is clipped at its true size."""
         if self._scale != 1:
             loss.register_hook(lambda gradient: gradient * self._scale)
+
+
+def _list_groups(optimizers: Iterable[Any]) -> list[dict[str, Any]]:
+    return [group for optimizer in optimizers for group in optimizer.param_groups]
 
 
 def _list_trained(optimizer: Any) -> list[Any]:

@@ -147,6 +147,8 @@ class ModulePool:
                     with self._watch_modes(lent.module):
                         yield lent
                 lent.require_frozen(None)
+                if self.frozen.may_merge:
+                    self.frozen.require_unchanged(self._module)
                 if reuse and lent.reset():
                     idle.append(lent)
 
@@ -239,6 +241,8 @@ class WorkingCopy:
         self.seal: _Seal | None = None
         if is_reused:
             self._kept, self._flags = _beside_state(module), self._list_gradient_flags()
+            self._hook_tables = [*chain.from_iterable(map(internals.list_hook_tables, self._layers))]
+            self._hooks = [*map(tuple, self._hook_tables)]
 
     def _index(self) -> None:
         """Find what the module consists of now."""
@@ -340,6 +344,8 @@ class WorkingCopy:
     def reset(self) -> bool:
         """Restore the layers' modes and release the gradients; return whether the copy is then as good as new."""
         self._restore_modes()
+        if [*map(tuple, self._hook_tables)] != self._hooks:
+            return False
         is_same = self._is_as_indexed()
         if not (is_same and self._keeps_constants) and (self._kept is None or _beside_state(self.module) != self._kept):
             return False
@@ -497,7 +503,9 @@ def _add(value: Any, found: list[Any], seen: set[int]) -> bool:
     if id(value) in seen:
         return True
     if isinstance(value, torch.Tensor):
-        found.append((_Same(value), internals.count_writes(value)))
+        is_plain = value.layout == torch.strided and not (value.is_meta or value.is_quantized or value.is_nested)
+        checksums = compute_checksums([value] if is_plain else [])  # torch does not count writes through `.data`
+        found.append((_Same(value), internals.count_writes(value), checksums))
         return True
     seen.add(id(value))
     if isinstance(value, dict):

@@ -658,7 +658,9 @@ class Resumed:
             else:
                 target = restored["state"].setdefault(int(owner), {})
             target[key.removesuffix("=")] = value
-        self._optimizer.load_state_dict(restored)
+        # Torch would round float32 master weights and moments to the dtype of their parameter.
+        with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():
+            self._optimizer.load_state_dict(restored)
 
     def state(self) -> Tensors:
         """Return a copy of the optimizer's state, as it is remembered."""

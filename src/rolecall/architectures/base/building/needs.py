@@ -50,6 +50,12 @@ def check_combination(**parts: Any) -> None:
                     raise ConfigError(hider, f"{who} {reason}", hint=_suggest(word.removeprefix("peer_"), hider))
 
 
+def list_update_parts(role: rc.Role) -> dict[str, Any]:
+    """Return the elements of a running role that act on updates, by their keywords."""
+    elements = {"upload": "upload_codec", "download": "download_codec", "transforms": "update_transforms"}
+    return {word: getattr(role, elements.get(word, word), None) for word in (*elements, "secure", "privacy")}
+
+
 def _suggest(word: str, hider: str) -> str:
     if hider == "sharing":
         return f'Share whole models, as "half" does, or remove {word}='
@@ -68,7 +74,12 @@ def _find_hidden(part: Any, word: str) -> dict[str, str]:
 
 
 def find_needs(part: Any, word: str = "") -> dict[str, str]:
-    """Return what a role, its class, or the value of the keyword `word` needs, each with who needs it."""
+    """Return what a role, its class, or the value of the keyword `word` needs, each with who needs it.
+
+    A dict is what another role has reported of itself.
+    """
+    if isinstance(part, dict):
+        return cast(dict[str, str], part)
     class_: type = part if isinstance(part, type) else type(part)
     name = name_without_extensions(class_)
     if issubclass(class_, rc.Role):

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 import rolecall as rc
-from rolecall.architectures.base.building.needs import check_combination, find_needs
+from rolecall.architectures.base.building.needs import check_combination, find_needs, list_update_parts
 from rolecall.architectures.base.encoding import EncodedResult
 from rolecall.architectures.base.host import is_newcomer, merging, record_release, warn_once
 from rolecall.architectures.base.privacy.secure_sum import SecureReply, SecureSummation, SecureTraining
@@ -243,9 +243,7 @@ class PrivateRounds(rc.Extension, SecureSummation, Coordinator, PrivacySpender):
 
     async def _run_round(self, round: int, params: Tensors) -> Tensors:
         """Run a round; fail unless it has passed the mechanism, whatever overrides there are."""
-        parts = {name: getattr(self, f"{name}_codec", None) for name in ("upload", "download")}
-        parts |= {"transforms": getattr(self, "update_transforms", None), "secure": self.secure}
-        check_combination(coordinator=self, privacy=self.privacy, **parts)
+        check_combination(coordinator=self, **list_update_parts(self))
         before = self._protected_rounds
         params = await super()._run_round(round, params)
         if self._protected_rounds == before:

@@ -286,8 +286,8 @@ class ClientCoordinator(RoundCoordinator, Generic[Sent]):
         has_channel = hasattr(self._aggregator, "list_needs")
         return (await ask_optional(lambda: self._aggregator.list_needs()) if has_channel else None) or {}
 
-    async def _accepts_other_shapes(self) -> bool:
-        return "other_shapes" in {**find_needs(self), **await self._find_aggregator_needs()}
+    async def _find_merging_needs(self) -> dict[str, str]:
+        return {**find_needs(self), **await self._find_aggregator_needs()}
 
     @abstractmethod
     async def ask(self, chosen: list[rc.RoleId], round: int, params: Tensors) -> rc.Replies[Sent]:
