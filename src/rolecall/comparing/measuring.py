@@ -112,12 +112,12 @@ def warn_of_other_shapes(hostings: dict[RoleId, ResolvedRole], clients: Iterable
     for role in (*islice(sources, 1), *filter(sources.__contains__, clients)):
         source = sources[role]
         distinct.setdefault(source.identity() if source.identity else id(source.make), role)
-    first = None
-    for role in islice(distinct.values(), _BUILT_MODELS if len(distinct) > 1 else 0):
+    first, roles = None, [*distinct.values()]
+    for role in [*roles[: -1 : 1 + len(roles) // _BUILT_MODELS], roles[-1]] if len(roles) > 1 else ():
         model = _element(sources[role], "model", seed)
         spec = model.parameters().spec if conforms(model, Trainable) else first
         if spec != (first := first or spec):
-            problem = "has other shapes than the global one, which is tested on its held-out data instead"
+            problem = "has other shapes than the global model, which is tested on that client's held-out data instead"
             warn_once(f"compare: the model of {role} {problem}. For its own scores, use rc.run and `client_accuracy`.")
             return
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 import pytest
 import pytorch_lightning as pl
 import torch
@@ -49,6 +51,25 @@ def test_what_forward_leaves_in_a_module_reaches_no_other_job(way):
     assert model.fit(params, NEAR).params == trained
 
 
+class Remembering(nn.Linear):
+    def __init__(self, is_mapped):
+        super().__init__(6, 3)
+        self.is_mapped, self.last = is_mapped, None
+
+    def remember(self, x):
+        self.last = x if self.is_mapped else torch.fft.fft(x).conj()
+        return x
+
+    def forward(self, x):
+        return super().forward(torch.vmap(self.remember)(x) if self.is_mapped else self.remember(x))
+
+
+@pytest.mark.parametrize("is_mapped", [False, True])
+def test_a_module_may_keep_a_tensor_whose_values_are_hard_to_read(is_mapped):
+    model = TorchModel(lambda: Remembering(is_mapped), seed=0, device="cpu")
+    assert model.fit(model.parameters(), NEAR).params == model.fit(model.parameters(), NEAR).params
+
+
 @pytest.mark.parametrize("option", ["train", "evaluate"])
 def test_a_function_that_switches_gradients_off_leaves_them_on_for_the_next_job(option):
     def switch_off(module, loader, context):
@@ -78,10 +99,25 @@ class Merging(nn.Linear):
         return nn.functional.linear(x, self.weight if self.is_merged else self.weight + self.up @ self.down, self.bias)
 
 
-def test_a_layer_that_merges_into_its_frozen_weight_fails_at_the_first_test():
-    with pytest.raises(ApplicationFailed, match=r"'weight' requires no gradient.*merge_weights=False") as raised:
-        rc.run_sync(fedavg.app(Merging(), [NEAR, FAR], test=NEAR, rounds=20), engine="sim")
-    assert max(each.values.get("round", 0) for each in raised.value.history.metrics) <= 1
+class MergingWrapper(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.base, self.change = nn.Linear(6, 3).requires_grad_(False), nn.Parameter(torch.zeros(3, 6))
+
+    def train(self, mode=True):
+        if self.training != mode:
+            self.base.weight.data += (-1 if mode else 1) * self.change
+        return super().train(mode)
+
+    def forward(self, x):
+        return self.base(x) + (x @ self.change.T if self.training else 0)
+
+
+@pytest.mark.parametrize("kind", [Merging, MergingWrapper])
+def test_a_layer_that_merges_into_a_frozen_weight_fails_early(kind):
+    with pytest.raises(ApplicationFailed, match=r"weight' requires no gradient.*merge_weights=False") as raised:
+        rc.run_sync(fedavg.app(kind(), [NEAR, FAR], test=NEAR, rounds=20), engine="sim")
+    assert max(each.values.get("round", 0) for each in raised.value.history.metrics) <= 2
 
 
 class MasterSGD(torch.optim.Optimizer):
@@ -149,6 +185,34 @@ class Phased(lr_scheduler.ConstantLR):
         return super().get_lr()
 
 
+class Lowest(lr_scheduler.ConstantLR):
+    def __init__(self, optimizer):
+        self.phase = None
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        if self.last_epoch:
+            self.phase = torch.tensor(1.0) if self.phase is None else torch.minimum(self.phase, torch.tensor(0.5))
+        return super().get_lr()
+
+
+class Windowed(lr_scheduler.ConstantLR):
+    def __init__(self, optimizer):
+        self.phase = deque(maxlen=3)
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        self.phase.append(self.last_epoch)
+        return super().get_lr()
+
+
+class LateCounter(lr_scheduler.LRScheduler):
+    def get_lr(self):
+        if self.last_epoch:
+            self.count = getattr(self, "count", 0) + 1
+        return [base * 0.5 ** getattr(self, "count", 0) for base in self.base_lrs]
+
+
 RATES = []
 
 
@@ -196,7 +260,7 @@ def run(module, rounds):
     rc.run_sync(fedavg.app(module, [NEAR], test=NEAR, rounds=rounds, keep_optimizer=True), engine="sim")
 
 
-@pytest.mark.parametrize("scheduler", [Warmup, LateDecay])
+@pytest.mark.parametrize("scheduler", [Warmup, LateDecay, LateCounter])
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
 def test_a_scheduler_of_the_user_continues_as_in_plain_torch(scheduler, caplog):
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], 0.1)
@@ -211,8 +275,9 @@ def test_a_scheduler_of_the_user_continues_as_in_plain_torch(scheduler, caplog):
     assert "scheduler" not in caplog.text
 
 
-def test_state_of_a_scheduler_that_is_no_number_gets_a_warning(caplog):
-    run(Scheduled(Phased), 2)
+@pytest.mark.parametrize("scheduler", [Phased, Lowest, Windowed])
+def test_state_of_a_scheduler_that_is_no_number_gets_a_warning(scheduler, caplog):
+    run(Scheduled(scheduler), 2)
     assert "scheduler changes 'phase', which restarts in each round" in caplog.text
 
 
@@ -220,6 +285,19 @@ def test_state_of_a_scheduler_that_is_no_number_gets_a_warning(caplog):
 def test_a_rate_that_is_set_by_hand_gets_a_warning(make, caplog):
     run(make(), 2)
     assert "changes its learning rate by itself" in caplog.text
+
+
+def test_a_rate_that_is_set_once_at_the_start_gets_no_warning(caplog):
+    class Constant(Scheduled):
+        def on_train_start(self):
+            self.trainer.optimizers[0].param_groups[0]["lr"] = 0.02
+
+        def on_train_epoch_start(self):
+            pass
+
+    run(Constant(None), 2)
+    assert RATES == [0.02, 0.02]
+    assert "by itself" not in caplog.text
 
 
 def test_the_refusal_of_a_manual_scheduler_says_how_to_declare_its_steps():

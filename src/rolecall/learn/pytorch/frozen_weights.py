@@ -19,7 +19,6 @@ from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.modules import duplicate
 
 CURE: Final = "Give `TorchModel` exchange='*' to send it, or local= and its name to keep it at each client"
-_KEEP_APART: Final = "If eval() merges an adapter into it, switch that off, as with loralib's merge_weights=False."
 
 
 class FrozenWeights:
@@ -41,9 +40,6 @@ class FrozenWeights:
         originals = self._find_originals(module)
         self._is_empty = not originals
         self.has_only_changing = all(name in changing for name, _ in module.named_parameters())
-        owners = (module.get_submodule(name.rpartition(".")[0]) for name in originals)
-        self.may_merge = any(type(layer).train is not nn.Module.train for layer in owners)
-        """Whether a layer's `train()` may write to its frozen weight; no trial shows that while adapters are 0."""
         self._checksums = {} if is_private else _checksums_by_name(originals)
         self._working: dict[torch.device, dict[str, torch.Tensor]] = {}
         self._locks: dict[torch.device, TurnLock] = {}
@@ -98,8 +94,8 @@ class FrozenWeights:
                 changed += _find_changes(weights, self._checksums)
         if changed:
             problem = f"{changed[0]!r} requires no gradient, so all roles of this process share it, and one changed it"
-            cure = f"{_KEEP_APART} {CURE}" if self.may_merge else CURE
-            raise CallerError(f"{type(module).__name__}: {problem}. {cure}.")
+            merging = "If eval() merges an adapter into it, switch that off, as with loralib's merge_weights=False"
+            raise CallerError(f"{type(module).__name__}: {problem}. {CURE}. {merging}.")
 
     def allow_changes(self) -> None:
         """Stop relying on the first values, because the user has been given the module."""
@@ -151,6 +147,17 @@ def _find_changes(weights: Mapping[str, torch.Tensor], before: Mapping[str, int]
 
 def _checksums_by_name(weights: Mapping[str, torch.Tensor]) -> dict[str, int]:
     return dict(zip(weights, compute_checksums(weights.values()), strict=True))
+
+
+def describe_memory(tensor: torch.Tensor) -> object:
+    """Return a tensor's place and a checksum of its whole storage, which copies no view; None if it has no storage."""
+    if type(tensor) not in (torch.Tensor, nn.Parameter):
+        return None
+    try:
+        raw = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
+        return tensor.data_ptr(), tensor.shape, compute_checksums(raw.tensor_split([len(raw) // 8 * 8]))
+    except RuntimeError:  # such as a sparse tensor, or one that was made within `vmap`
+        return None
 
 
 def compute_checksums(tensors: Iterable[torch.Tensor]) -> list[int]:

@@ -113,6 +113,7 @@ class Training:
         )
         sums: list[list[int]] = []
         hooks: dict[str, Any] = {"on_train_start": optimization.start, "on_train_batch_start": optimization.note_rate}
+        hooks["on_train_epoch_start"] = optimization.note_first_rates
         hooks |= dict.fromkeys(("on_fit_start", "on_train_epoch_end"), lambda *_: sums.append(_sum_averaged(module)))
         with ExitStack() as stack:
             private = PrivateSteps(self._technique, stack)

@@ -110,7 +110,6 @@ class Optimization:
                 if self._schedule.has_changed:
                     problem = "has other settings than before, but continues from the saved learning rate"
                     warn_once(f"{self._name}'s scheduler {problem}. {_SCHEDULE_BY_ROUND}.")
-        self._first_rates = [(group, float(group.get("lr") or 0)) for group in _list_groups(trainer.optimizers)]
         self._scheduled = set(map(id, _list_groups(config.scheduler.optimizer for config in configs)))
 
     def _follow_added_groups(self, trainer: Any) -> None:
@@ -134,6 +133,11 @@ class Optimization:
         else:
             return
         raise ConfigError("TorchModel", f"{self._name}'s scheduler {problem}", hint=hint)
+
+    def note_first_rates(self, trainer: Any, *_: Any) -> None:
+        """Note the rates with which the first epoch begins, before the module's own hook."""
+        groups = _list_groups(trainer.optimizers)
+        self._first_rates = self._first_rates or [(each, float(each.get("lr") or 0)) for each in groups]
 
     def note_rate(self, trainer: Any, *_: Any) -> None:
         """Note whether the next batch is trained with a learning rate above 0."""

@@ -27,7 +27,7 @@ from rolecall.learn.model import NO_TENSORS
 from rolecall.learn.pytorch import internals
 from rolecall.learn.pytorch.devices import CPU, exclusive
 from rolecall.learn.pytorch.entries import Entries
-from rolecall.learn.pytorch.frozen_weights import CURE, FrozenWeights, compute_checksums
+from rolecall.learn.pytorch.frozen_weights import CURE, FrozenWeights, compute_checksums, describe_memory
 from rolecall.learn.pytorch.modules import duplicate
 from rolecall.learn.pytorch.reading import Inputs, run_trial
 from rolecall.learn.pytorch.residence import copy_values
@@ -72,6 +72,7 @@ class ModulePool:
         self._idle = dict[torch.device, list[WorkingCopy]]()
         self._sealed = list[WorkingCopy]()
         self._entries = entries
+        self._loans = 0
         self._initial: weakref.ref[Tensors] | None = None
         self.generators = _read_generators(module)
         """The seed and state of each generator that a layer holds, as every borrower finds it."""
@@ -147,10 +148,16 @@ class ModulePool:
                     with self._watch_modes(lent.module):
                         yield lent
                 lent.require_frozen(None)
-                if self.frozen.may_merge:
-                    self.frozen.require_unchanged(self._module)
+                if not self.frozen.has_only_changing:
+                    self._check_frozen()
                 if reuse and lent.reset():
                     idle.append(lent)
+
+    def _check_frozen(self) -> None:
+        """Check after loan 1, 2, 4 and so on: no trial shows the write of an adapter that begins at 0."""
+        if self._loans.bit_count() == 1:
+            self.frozen.require_unchanged(self._module)  # if this raises, it does for all later loans too
+        self._loans += 1
 
     def warn_of_used_generator(self, trained: nn.Module) -> None:
         """Warn if a copy has drawn from one of its own generators, unless it is known to have seeded it."""
@@ -503,9 +510,8 @@ def _add(value: Any, found: list[Any], seen: set[int]) -> bool:
     if id(value) in seen:
         return True
     if isinstance(value, torch.Tensor):
-        is_plain = value.layout == torch.strided and not (value.is_meta or value.is_quantized or value.is_nested)
-        checksums = compute_checksums([value] if is_plain else [])  # torch does not count writes through `.data`
-        found.append((_Same(value), internals.count_writes(value), checksums))
+        # Torch does not count writes through `.data`.
+        found.append((_Same(value), internals.count_writes(value), describe_memory(value)))
         return True
     seen.add(id(value))
     if isinstance(value, dict):
