@@ -24,7 +24,7 @@ class Centering(nn.Module):
     def __init__(self, way):
         super().__init__()
         self.way, self.layer = way, nn.Linear(6, 3)
-        if "buffer" in way:
+        if "attribute" not in way:
             self.register_buffer("mean", torch.zeros(6), persistent=False)
         else:
             self.mean = torch.zeros(6)
@@ -43,7 +43,7 @@ class Centering(nn.Module):
     "way", ["written buffer", "assigned buffer", "written attribute", "assigned attribute", "hook"]
 )
 def test_what_forward_leaves_in_a_module_reaches_no_other_job(way):
-    model = TorchModel(lambda: Centering(way), seed=0)
+    model = TorchModel(lambda: Centering(way), seed=0, device="cpu" if "attribute" in way else None)
     params = model.parameters()
     tested, trained = model.evaluate(params, NEAR).loss, model.fit(params, NEAR).params
     model.fit(params, FAR)

@@ -73,6 +73,8 @@ class ModulePool:
         self._sealed = list[WorkingCopy]()
         self._entries = entries
         self._loans = 0
+        switches = (type(layer).train is not nn.Module.train for layer in module.modules())
+        self._may_merge = not frozen.has_only_changing and any(switches)
         self._initial: weakref.ref[Tensors] | None = None
         self.generators = _read_generators(module)
         """The seed and state of each generator that a layer holds, as every borrower finds it."""
@@ -148,13 +150,13 @@ class ModulePool:
                     with self._watch_modes(lent.module):
                         yield lent
                 lent.require_frozen(None)
-                if not self.frozen.has_only_changing:
+                if self._may_merge:
                     self._check_frozen()
                 if reuse and lent.reset():
                     idle.append(lent)
 
     def _check_frozen(self) -> None:
-        """Check after loan 1, 2, 4 and so on: no trial shows the write of an adapter that begins at 0."""
+        """Check after loan 1, 2, 4 and so on: no trial shows that `eval()` merges an adapter that begins at 0."""
         if self._loans.bit_count() == 1:
             self.frozen.require_unchanged(self._module)  # if this raises, it does for all later loans too
         self._loans += 1
