@@ -58,7 +58,8 @@ class Line:
                     writer.write(data)
 
     async def count_open(self):
-        await asyncio.sleep(0.01)  # a connection may be on its way here
+        for _ in range(10):  # a connection may be on its way here
+            await asyncio.sleep(0)
         return len((await asyncio.wait(self.tasks, timeout=WAIT_S))[1]) if self.tasks else 0
 
 
