@@ -112,11 +112,17 @@ def warn_of_other_shapes(hostings: dict[RoleId, ResolvedRole], clients: Iterable
     for role in (*islice(sources, 1), *filter(sources.__contains__, clients)):
         source = sources[role]
         distinct.setdefault(source.identity() if source.identity else id(source.make), role)
-    first, roles = None, [*distinct.values()]
-    for role in [*roles[: -1 : 1 + len(roles) // _BUILT_MODELS], roles[-1]] if len(roles) > 1 else ():
+    roles = [*distinct.values()]
+    if len(roles) < 2:
+        return
+    stride, first = 1 + len(roles) // _BUILT_MODELS, None
+    for role in [*roles[:-1:stride], roles[-1]]:
         model = _element(sources[role], "model", seed)
-        spec = model.parameters().spec if conforms(model, Trainable) else first
-        if spec != (first := first or spec):
+        if not conforms(model, Trainable):
+            continue
+        spec = model.parameters().spec
+        first = first or spec
+        if spec != first:
             problem = "has other shapes than the global model, which is tested on that client's held-out data instead"
             warn_once(f"compare: the model of {role} {problem}. For its own scores, use rc.run and `client_accuracy`.")
             return

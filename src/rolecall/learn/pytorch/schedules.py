@@ -28,12 +28,13 @@ class ResumedSchedule:
 
     def __init__(self, schedulers: Sequence[Any], memory: Tensors | None) -> None:
         self._schedulers = schedulers
-        self._first = {name: _describe(value) for name, value in _list_values(self._read(), _PREFIX)}
+        states = self._read()
+        self._first = {name: _describe(value) for name, value in _list_values(states, _PREFIX)}
         self._groups = self._count_groups()
         names = (name for name in memory or () if name in self._first or _ATTRIBUTE.fullmatch(name))
         self._kept = {name: memory[name].item() for name in names} if memory else {}
         self.has_resumed = bool(self._kept)
-        own = (name for name, _ in _list_values(self._read(), _PREFIX, holders=None))  # as older checkpoints have it
+        own = (name for name, _ in _list_values(states, _PREFIX, holders=None))  # as older checkpoints have it
         settings = {name: self._first[name] for name in own if isinstance(self._first.get(name), int | float)}
         self._checksum = zlib.crc32(repr(([type(each).__name__ for each in schedulers], settings)).encode())
         self.has_changed = memory is not None and _CHECKSUM in memory and memory[_CHECKSUM].item() != self._checksum
@@ -55,7 +56,8 @@ class ResumedSchedule:
 
     def state(self) -> Tensors:
         """Return the numbers that have changed since the schedulers were made."""
-        numbers = ((name, _describe(value)) for name, value in self._list_now() if self._can_keep(name, value))
+        values = _list_values(self._read(), _PREFIX)
+        numbers = ((name, _describe(value)) for name, value in values if self._can_keep(name, value))
         changed = {name: value for name, value in numbers if value != self._first.get(name)}
         return Tensors(changed and {**changed, _CHECKSUM: self._checksum})
 
@@ -63,15 +65,12 @@ class ResumedSchedule:
         """Return an attribute of a scheduler that has changed and that `resume` does not restore, such as a text."""
         if self._count_groups() != self._groups:  # a finetuning callback has extended the scheduler's lists
             return None
-        for name, value in self._list_now():
+        for name, value in _list_values(self._read(), _PREFIX):
             _, _, part, attribute = name.split(".", 3)
             is_own = part == "0" and "_last_lr" not in attribute  # that is only reported; the rest is the optimizer's
             if is_own and not self._can_keep(name, value) and _describe(value) != self._first.get(name):
                 return attribute
         return None
-
-    def _list_now(self) -> Iterator[tuple[str, Any]]:
-        return _list_values(self._read(), _PREFIX)
 
     def _can_keep(self, name: str, value: Any) -> bool:
         """Return whether `resume` restores a value. Only a tensor that a new scheduler has is restored as one."""

@@ -53,7 +53,8 @@ def check_combination(**parts: Any) -> None:
 def list_update_parts(role: rc.Role) -> dict[str, Any]:
     """Return the elements of a running role that act on updates, by their keywords."""
     elements = {"upload": "upload_codec", "download": "download_codec", "transforms": "update_transforms"}
-    return {word: getattr(role, elements.get(word, word), None) for word in (*elements, "secure", "privacy")}
+    elements |= {"secure": "secure", "privacy": "privacy"}
+    return {word: getattr(role, name, None) for word, name in elements.items()}
 
 
 def _suggest(word: str, hider: str) -> str:
