@@ -80,7 +80,7 @@ class Connector:
         self._numbers = itertools.count(1)
 
     async def dial(self, address: str, name: str | None, attempts: int | None) -> Link:
-        """See `Exchange.dial`."""
+        """See `LinkManager.dial`."""
         if name is not None and (link := self._table.links.get(name)) is not None and link.confirmed:
             return link
         if self.connect is None:

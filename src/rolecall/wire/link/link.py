@@ -43,7 +43,7 @@ _RETRANSMISSION_MAX_S: Final = 10.0
 
 
 class Owner(Protocol):
-    """Whose link it is: an `Exchange`."""
+    """Whose link it is: a `LinkManager`."""
 
     def link_confirmed(self, link: Link) -> None:
         """Called when the dialling side has sent something, and so knows of the link."""
@@ -67,7 +67,7 @@ class Owner(Protocol):
 class Link:
     """A conversation with one life of a node, over however many connections it takes.
 
-    Made by an `Exchange`. `peer` is who is at the other end, `session` keeps what has not arrived, `dialled` is the
+    Made by a `LinkManager`. `peer` is who is at the other end, `session` keeps what has not arrived, `dialled` is the
     address that this side dials, or None where the other side does. All is used from one event loop.
     """
 
