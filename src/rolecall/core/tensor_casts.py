@@ -8,6 +8,7 @@ from rolecall.core.tensor_buffers import Spec, layout_of, narrow, widen
 from rolecall.core.tensors import Tensors
 
 _HALVES = ("float16", "bfloat16")
+KEEP_FLOAT32 = 'Keep the weights in float32, with autocast="bfloat16"'
 
 
 def cast_to_spec(tensors: Tensors, spec: Spec) -> Tensors:
@@ -21,9 +22,14 @@ def cast_to_spec(tensors: Tensors, spec: Spec) -> Tensors:
     )
 
 
+def has_half_precision(tensors: Tensors) -> bool:
+    """Return whether any of the tensors is float16 or bfloat16."""
+    return not tensors._layout.sizes.keys().isdisjoint(_HALVES)
+
+
 def cast_to_float32(tensors: Tensors) -> Tensors:
     """Return tensors with those of half precision as float32; the same object if there are none."""
-    if not any(entry.dtype in _HALVES for entry in tensors.spec):
+    if not has_half_precision(tensors):
         return tensors
     spec = (structs.replace(entry, dtype="float32") if entry.dtype in _HALVES else entry for entry in tensors.spec)
     return cast_to_spec(tensors, tuple(spec))

@@ -515,6 +515,11 @@ def order_like(found: Tensors, model: Tensors) -> Tensors:
     return model.replace(found) if mine != theirs and set(mine) == set(theirs) else found
 
 
+def find_not_finite(tensors: Tensors) -> str:
+    """Return the name of the first tensor with an infinite value or NaN; there must be one."""
+    return next(entry.name for entry in tensors.spec if not is_finite(entry.dtype, tensors[entry.name].reshape(-1)))
+
+
 def join_lazily(first: Tensors, second: Tensors) -> Tensors:
     """Return `first | second`, which takes no memory on the host until its values are read."""
     if _find_device((first, second)):

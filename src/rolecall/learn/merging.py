@@ -17,8 +17,8 @@ from rolecall.core.errors import CallerError, ConfigError, WrongType, nearest
 from rolecall.core.notices import warn_once
 from rolecall.core.randomness import is_packaged
 from rolecall.core.tensor_buffers import Array
-from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
-from rolecall.core.tensors import Tensors
+from rolecall.core.tensor_casts import KEEP_FLOAT32, cast_to_float32, cast_to_spec, has_half_precision
+from rolecall.core.tensors import Tensors, find_not_finite
 from rolecall.learn.metrics import mean_metrics, metrics_fault
 from rolecall.learn.model import Gradient, Update
 from rolecall.learn.user_parts import call_part
@@ -84,10 +84,10 @@ def update_fault(update: Update | Gradient, like: Tensors) -> str | None:
         return f"it has {update.samples} samples"
     for found in (values, update.extra if isinstance(update, Update) else buffers):
         if found and not found.isfinite():
-            name = next((name for name, array in found.items() if not np.isfinite(array).all()), "?")
-            is_float16 = name in found and found[name].dtype == np.float16
+            name = find_not_finite(found)
+            is_float16 = found[name].dtype == np.float16
             hint = " (float16 overflows easily, especially with Adam; try bfloat16 or float32)" if is_float16 else ""
-            if name in like.only("statistics") and np.isinf(like[name]).all():
+            if name in like.only("statistics") and np.isinf(like.select({name: name}).flat).all():
                 hint = " (it was infinite before, as in an unused observer; leave it out of exchange=)"
             return f"tensor {name!r} holds values that are infinite or not a number{hint}"
     if update.loss is not None and not math.isfinite(update.loss):
@@ -480,6 +480,9 @@ def step_trained(
 ) -> tuple[Tensors, OptimizerState]:
     """Step only the trained tensors; a user's optimizer could otherwise make a running variance negative."""
     trained = params.only("trained"), mean.only("trained")
+    if has_half_precision(trained[0]):
+        problem = "gets the mean after it is rounded to the model's half precision, so it misses small changes"
+        warn_once(f"{type(optimizer).__name__} {problem}. {KEEP_FLOAT32}.")
     found: object = call_part(optimizer, _OWN_GENERATOR, optimizer.step, *trained, state)
     where = f"{type(optimizer).__name__}.step"
     if not isinstance(found, tuple | list) or len(found) != 2:

@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import rolecall as rc
-from rolecall.architectures import diloco, fedavg, fedbuff, fedrep, moon
+from rolecall.architectures import diloco, dpsgd, fedavg, fedbuff, fedrep, moon
 from rolecall.learn import TorchModel
 
 X = torch.linspace(-1, 1, 64).reshape(32, 2)
@@ -58,3 +58,12 @@ def test_float16_is_named_when_adam_makes_it_infinite():
     app = diloco.app(TorchModel(nn.Linear(2, 2).half(), loss="mse"), sites, rounds=1, local_steps=2)
     with pytest.raises(rc.errors.ApplicationFailed, match=r"float16.* bfloat16"):
         rc.run_sync(app, engine="sim")
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("builder", [fedavg, dpsgd])
+def test_a_shared_buffer_that_is_infinite_throughout_is_named(builder, dtype):
+    net = make_net()
+    net.register_buffer("fill", torch.tensor(-torch.inf, dtype=dtype))
+    with pytest.raises(rc.errors.ApplicationFailed, match=r"'fill'.* exchange="):
+        train(builder, net)

@@ -15,10 +15,11 @@ from msgspec import structs
 
 import rolecall as rc
 from rolecall.architectures.base.host import merging, warn_of_lost_state, warn_once
+from rolecall.core import notices
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.randomness import is_packaged
 from rolecall.core.role import OptionalState
-from rolecall.core.tensor_casts import cast_to_float32, cast_to_spec
+from rolecall.core.tensor_casts import KEEP_FLOAT32, cast_to_float32, cast_to_spec, has_half_precision
 from rolecall.core.tensors import Tensors
 from rolecall.learn import Gradient, Update
 from rolecall.learn.transforms import Stage, Transform, TransformContext
@@ -172,12 +173,20 @@ async def transform_change(
         whole = values if start is None else values.of_spec(start.spec, f"{role.id}: the model to transform")
         before = whole.only("trained") if origin is None else whole.only("trained") - origin
         after = role._apply_transforms(stage, before, round if step is None else step, is_own, **known)  # pyright: ignore[reportPrivateUsage]
-        return values if after is before else whole.replace(after if origin is None else origin + after)
+        return values if after is before else whole.replace(after if origin is None else _add_change(origin, after))
 
     transformed = await merging(role, values, apply)
     if stage != "on_result" or is_own:  # a worker of a group downloads the state of a common result
         warn_of_lost_state(role, keeps_state(role, stage))
     return transformed
+
+
+def _add_change(origin: Tensors, change: Tensors) -> Tensors:
+    moved = origin + change
+    if has_half_precision(origin) and (moved - origin).distance(change) > change.norm() / 2:
+        problem = "rounding to the model's half precision alters a transformed change by more than half"
+        notices.warn_once(f"transforms: {problem}. {KEEP_FLOAT32}.")
+    return moved
 
 
 async def transform_result(

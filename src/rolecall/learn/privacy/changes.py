@@ -11,6 +11,7 @@ import numpy.typing as npt
 
 from rolecall.core.notices import warn_once
 from rolecall.core.tensor_buffers import Part, Spec
+from rolecall.core.tensor_casts import KEEP_FLOAT32, has_half_precision
 from rolecall.core.tensors import Tensors
 
 AVERAGED: Final[tuple[Part, ...]] = ("trained", "statistics")
@@ -75,11 +76,11 @@ def apply_noisy_change(params: Tensors, change: npt.NDArray[np.float64]) -> Tens
     """Like `apply_change` from `freeze_buffers(params)`; a variance that would not be positive keeps its value."""
     origin = freeze_buffers(params)
     moved = apply_change(origin, change).of_spec(params.spec, "the model")
-    if any(entry.dtype in ("float16", "bfloat16") for entry in params.spec):
+    if has_half_precision(params):
         kept = compute_change(moved, origin)
         if np.linalg.norm(kept - change) > np.linalg.norm(change) / 2:
             problem = "rounding to the model's half precision loses much of a private update, whose epsilon is spent"
-            warn_once(f'privacy: {problem}. Keep the weights in float32, with autocast="bfloat16", or raise clip.')
+            warn_once(f"privacy: {problem}. {KEEP_FLOAT32}, or raise clip.")
     names = {name: name for name in find_running_statistics(params.spec) if name in params}
     before, after = params.select(names), moved.select(names)
     return moved.replace(after.like(np.where(after.flat > 0, after.flat, before.flat)))

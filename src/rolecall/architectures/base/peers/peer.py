@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import ClassVar
 
 import anyio
+import numpy as np
 
 import rolecall as rc
 from rolecall.architectures.base.host import align_with_checkpoints, is_named
@@ -18,6 +19,7 @@ from rolecall.architectures.base.peers.exchange import RoundExchange
 from rolecall.architectures.base.peers.overlays import LabelOverlay, LabelReport, Overlay, count_labels
 from rolecall.core.disclosure import disclose
 from rolecall.core.site_policy import get_site_policy
+from rolecall.core.tensor_buffers import Array
 from rolecall.core.tensors import Tensors
 from rolecall.learn.merging import median
 
@@ -198,7 +200,15 @@ def carried(current: Tensors, before: Tensors, after: Tensors) -> Tensors:
 
     Running statistics stay between those of `current` and `after`: else a variance could fall below zero.
     """
-    moved = current.add_difference(after, before)
     if not any(entry.part in ("statistics", "counter") for entry in current.spec):
-        return moved
-    return moved.replace(median([model.only("statistics", "counter") for model in (moved, current, after)]))
+        return current.add_difference(after, before)
+    with np.errstate(invalid="ignore"):  # the check after training reports an infinite buffer, by its name
+        moved = current.add_difference(after, before)
+    statistics = median([model.only("statistics") for model in (moved, current, after)])
+    counters = Tensors.reduce([model.only("counter") for model in (current, before, after)], _carry_counters)
+    return moved.replace(statistics | counters)
+
+
+def _carry_counters(rows: Array) -> Array:
+    current, before, after = rows  # as float64, since a difference of booleans or unsigned integers wraps around
+    return np.asarray(np.median([current + (after - before), current, after], axis=0))

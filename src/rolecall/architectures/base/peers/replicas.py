@@ -23,7 +23,7 @@ from rolecall.architectures.base.transforming import require_transformed, transf
 from rolecall.core.errors import CallerError, ConfigError
 from rolecall.core.notices import warn_once
 from rolecall.core.options import check_values, with_default
-from rolecall.core.tensors import Tensors
+from rolecall.core.tensors import Tensors, find_not_finite
 from rolecall.learn import Dataset, Differentiable, Gradient, LearningRate, Update, lr_at, mean_metrics, personal
 from rolecall.learn.merging import keep_parts
 from rolecall.learn.model import LOCAL, NO_TENSORS, Trainable, resolve_batch_size, select_personal_layers
@@ -326,6 +326,10 @@ def check_local_training(where: str, settings: LocalTraining, local_steps: int) 
 
 def require_finite(params: Tensors, what: str, memory: Tensors | None = None) -> Tensors:
     """Return `params`; raise `CallerError`, which names `what`, where they or `memory` hold NaN or infinite values."""
-    if params.isfinite() and (memory is None or memory.isfinite()):
-        return params
-    raise NotFinite(f"{what} is not finite. The step size may be too large, or the data may contain NaN.")
+    for tensors in filter(None, (params, memory)):
+        if not tensors.isfinite():
+            name, hint = find_not_finite(tensors), "The step size may be too large, or the data may contain NaN"
+            if tensors.only("trained").isfinite():
+                hint += ". If that buffer is meant to be infinite, leave it out of exchange="
+            raise NotFinite(f"{what} is not finite in {name!r}. {hint}.")
+    return params

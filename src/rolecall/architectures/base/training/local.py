@@ -20,7 +20,7 @@ from rolecall.core.channels import Channel
 from rolecall.core.declarations import name_without_extensions
 from rolecall.core.errors import ConfigError
 from rolecall.core.role import OptionalState
-from rolecall.core.tensors import Tensors
+from rolecall.core.tensors import Tensors, find_not_finite
 from rolecall.learn.model import computation, resolve_batch_size, training
 from rolecall.learn.objectives import ObjectiveCall, check_methods, list_objectives
 
@@ -165,12 +165,11 @@ async def may_keep_memory(role: rc.Role, found: learn.Trained, round: int) -> bo
     if not memory or await merging(role, memory, memory.isfinite):
         return True
     if await merging(role, params, params.isfinite):  # so its receiver has nothing to report
-        odd = (name for name in memory if not memory.select({name: name}).isfinite())
         text = (
             "round %d: %r is not finite, so personal layers and optimizer state stay as they were in each such round. "
             "Lower lr or, if it is a constant buffer, register it with persistent=False."
         )
-        warn_once(role, "memory", text, round, await merging(role, memory, lambda: next(odd)))
+        warn_once(role, "memory", text, round, await merging(role, memory, find_not_finite, memory))
     return False
 
 
