@@ -256,7 +256,9 @@ def require_support(model: object, objectives: Sequence[Objective], method: str 
     """Raise `ConfigError` if a model, or its `method`, cannot apply these objectives."""
     if not hasattr(model, "check_objectives"):
         problem = f"{type(model).__name__} is not a torch model, and objectives work on torch modules"
-        raise ConfigError("objective", problem, hint="Give an nn.Module or a TorchModel, or remove the objective")
+        raise ConfigError(
+            "objective", problem, hint="Give an nn.Module or a TorchModel, or use fedavg without objective="
+        )
     model.check_objectives(objectives)
     if method is not None:
         function = getattr(model, method)

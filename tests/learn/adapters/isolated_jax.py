@@ -254,9 +254,10 @@ def test_an_optimizer_function_that_uses_lr_gets_no_warning(optimizer, caplog):
     assert "own rate" not in caplog.text
 
 
-def test_a_random_key_among_the_parameters_is_named():
+@pytest.mark.parametrize("make_key", [jax.random.key, jax.random.PRNGKey])
+def test_a_random_key_among_the_parameters_is_named(make_key):
     with pytest.raises(rc.errors.ConfigError, match="'rngs' is a random key"):
-        JaxModel({"w": np.zeros(2, np.float32), "rngs": jax.random.key(0)}, loss, state="rngs")
+        JaxModel({"w": np.zeros(2, np.float32), "rngs": make_key(0)}, loss, state="rngs")
 
 
 def error_of_tree(params, x, y):

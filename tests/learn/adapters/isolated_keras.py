@@ -744,3 +744,134 @@ def test_scaffold_does_not_warn_of_clipping_that_follows_its_correction(caplog):
     assert found.distance(params) == pytest.approx(1e-4, rel=0.01)
     run(scaffold, model, TARGETS, rounds=1)
     assert "clip_norm" not in caplog.text
+
+
+class Pinball(keras.losses.Loss):
+    def __init__(self, q=0.5, **more):
+        super().__init__(**more)
+        self.rates = keras.ops.convert_to_tensor([q, q - 1])
+
+    def call(self, y, predicted):
+        error = y - predicted[:, 0]
+        return keras.ops.maximum(self.rates[0] * error, self.rates[1] * error)
+
+
+class SavedPinball(Pinball):
+    def __init__(self, q=0.5, **more):
+        super().__init__(q, **more)
+        self._q = q
+
+    def get_config(self):
+        return super().get_config() | {"q": self._q}
+
+
+class Wrapping(keras.losses.Loss):
+    def __init__(self, inner=None, **more):
+        super().__init__(**more)
+        self._inner = inner or keras.losses.Huber()
+
+    def call(self, y, predicted):
+        return self._inner.call(y, predicted)
+
+
+class Within(keras.metrics.Mean):
+    def __init__(self, tolerance=1.0, **more):
+        super().__init__(**more)
+        self.tolerance = tolerance
+
+    def update_state(self, y, predicted, sample_weight=None):
+        super().update_state(keras.ops.cast(keras.ops.abs(y - predicted[:, 0]) < self.tolerance, "float32"))
+
+
+class Bounded(keras.constraints.Constraint):
+    def __init__(self, bound=1.0):
+        self.bound = bound
+
+    def __call__(self, weight):
+        return keras.ops.clip(weight, -self.bound, self.bound)
+
+
+class Boosted(keras.optimizers.SGD):
+    def __init__(self, boost=1.0, **more):
+        super().__init__(**more)
+        self.boost = boost
+
+
+class Scaling(layers.Layer):
+    def __init__(self, factor=1.0, **more):
+        super().__init__(**more)
+        self.factor, self.calls = factor, 0
+
+    def call(self, x):
+        self.calls += 1
+        return self.factor * x
+
+
+def make_with(loss="mse", metrics=(), optimizer="sgd", factor=2.0, **dense):
+    model = keras.Sequential([keras.Input((4,)), Scaling(2.0), layers.Dense(1, kernel_initializer="zeros", **dense)])
+    model.layers[0].factor = factor
+    model.compile(optimizer, loss, metrics=[*metrics])
+    return model
+
+
+def register_loss(weight):
+    @keras.saving.register_keras_serializable()
+    def weighted_error(y, predicted):
+        return weight * (y - predicted[:, 0]) ** 2
+
+    return weighted_error
+
+
+LOST_SETTINGS = {
+    "Pinball.rates": lambda: make_with(Pinball(0.9)),
+    "Wrapping._inner": lambda: make_with(Wrapping(keras.losses.Huber(delta=0.1))),
+    "Within.tolerance": lambda: make_with(metrics=[Within(0.2)]),
+    "Bounded.bound": lambda: make_with(kernel_constraint=Bounded(0.1)),
+    "Boosted.boost": lambda: make_with(optimizer=Boosted(3.0)),
+    "Scaling.factor": lambda: make_with(factor=3.0),
+    "weighted_error.weight": lambda: make_with([register_loss(2.0), register_loss(0.5)][0]),
+}
+
+
+@pytest.mark.parametrize("setting", LOST_SETTINGS)
+def test_a_setting_that_a_copy_would_lose_is_named(setting):
+    model = LOST_SETTINGS[setting]()
+    with pytest.raises(rc.errors.ConfigError, match=f"{setting}.*get_config.*function"):
+        fedavg.app(model, TARGETS)
+    with pytest.raises(rc.errors.ConfigError, match=setting):
+        (adapter := KerasModel(model, copy=False)).export(adapter.parameters())
+
+
+def test_a_trained_model_with_saved_or_default_settings_is_copied():
+    model = make_with(SavedPinball(0.9), [Within()], Boosted(momentum=0.0), kernel_constraint=Bounded())
+    fit = partial(model.fit, TARGETS.x, TARGETS.y, batch_size=len(TARGETS), verbose=0)
+    fit()
+    found = rc.run_sync(fedavg.app(model, [TARGETS], test=TARGETS, rounds=3, batch_size=len(TARGETS))).final
+    fit(epochs=3)
+    for array, expected in zip(found.values(), model.get_weights(), strict=True):
+        np.testing.assert_allclose(array, expected, atol=1e-6)
+
+
+if keras.backend.backend() == "torch":
+
+    @pytest.mark.parametrize("builder", [fedavg, fedsgd])
+    def test_a_wrapped_torch_module_may_have_only_constant_buffers(builder):
+        import torch
+
+        def make_wrapped(has_statistics):
+            inner = torch.nn.BatchNorm1d(4, track_running_stats=has_statistics)
+            inner.register_buffer("constant", torch.tensor([1.0, torch.nan]))
+            wrapper = layers.TorchModuleWrapper(inner, output_shape=(None, 4))
+            model = keras.Model(x := keras.Input((4,)), layers.Dense(1)(wrapper(x)))
+            model.compile("sgd", "mse")
+            return model
+
+        assert rc.run_sync(builder.app(partial(make_wrapped, False), TARGETS, clients=2, rounds=2)).final.isfinite()
+        with pytest.raises(rc.errors.ApplicationFailed, match=r"'running_mean' of BatchNorm1d.*TorchModel"):
+            rc.run_sync(builder.app(partial(make_wrapped, True), TARGETS, clients=2, rounds=2))
+
+
+@pytest.mark.parametrize("optimizer", ["ftrl", "adagrad"])
+def test_ftrl_gets_a_warning(optimizer, caplog):
+    rc.run_sync(fedavg.app(make_with(optimizer=optimizer), TARGETS, clients=2, rounds=1))
+    assert caplog.text.count("discards the model") == (optimizer == "ftrl")

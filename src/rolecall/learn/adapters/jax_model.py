@@ -73,6 +73,7 @@ class JaxModel(GradientAdapter):
         if missing := [key for key in self._state if not isinstance(tree, Mapping) or key not in tree]:
             raise ConfigError("JaxModel", f"params has no key {missing[0]!r}", hint="Give top-level keys as state=")
         self._names = jax.tree_util.tree_map_with_path(lambda path, _: _name_leaf(path), tree)
+        _refuse_keys(tree)
         kept = _flatten(_split(tree, self._state)[1])
         parts: dict[str, Part] = {
             name: "statistics" if "float" in a.dtype.name else "counter" for name, a in kept.items()
@@ -182,12 +183,17 @@ def _name_leaf(path: tuple[Any, ...]) -> str:
     return ".".join(str(key).strip("[].'") for key in path) or "params"
 
 
+def _refuse_keys(tree: Any) -> None:
+    for path, leaf in _import_jax()[0].tree_util.tree_leaves_with_path(tree):
+        is_raw = str(leaf.dtype) == "uint32" and leaf.shape[-1:] == (2,)  # from `PRNGKey`
+        if is_raw or str(leaf.dtype).startswith("key<"):
+            hint = "Leave it out of the parameters, and draw from the argument `key` of the loss function"
+            hint += ". If it is no key, give it another dtype than uint32" * is_raw
+            raise ConfigError("JaxModel", f"{_name_leaf(path)!r} is a random key, which cannot be averaged", hint=hint)
+
+
 def _flatten(tree: Any) -> dict[str, Array]:
     leaves = _import_jax()[0].tree_util.tree_leaves_with_path(tree)
-    for path, leaf in leaves:
-        if str(getattr(leaf, "dtype", "")).startswith("key<"):
-            hint = "Leave it out of the parameters, and draw from the argument `key` of the loss function"
-            raise ConfigError("JaxModel", f"{_name_leaf(path)!r} is a random key, which cannot be averaged", hint=hint)
     return {_name_leaf(path): np.asarray(leaf) for path, leaf in leaves}
 
 

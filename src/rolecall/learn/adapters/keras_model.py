@@ -32,13 +32,13 @@ from rolecall.learn.adapters.base import (
     pack_optimizer,
     read_test_batches,
 )
+from rolecall.learn.adapters.keras_copies import GIVE_FUNCTION, require_same_settings
 from rolecall.learn.data.dataset import Dataset, to_numpy
 from rolecall.learn.data.items import dataset_of, loader_batch_size
 from rolecall.learn.model import Gradient, Score, Trained
 
 _ACCURACIES: Final = ("acc", "binary_accuracy", "categorical_accuracy", "sparse_categorical_accuracy")
 _THREAD_STATE: Final = "keras.src.backend.common.global_state"
-_GIVE_FUNCTION: Final = "Give the builder a top-level function that creates and compiles the model"
 _lock: Final = threading.RLock()
 """Held by the thread that computes. Models may share frozen weights, which JAX takes away during a step."""
 
@@ -79,12 +79,21 @@ class KerasModel(GradientAdapter):
         if other := next(others, None):
             problem = f"lr= and keep_optimizer= do not reach {other}; its state is never reset, and not in checkpoints"
             warn_once(f"{type(model).__name__}: {problem}. Only the optimizer of `compile` follows them.")
+        inner = _get_inner_optimizer(model)
+        if any(isinstance(each, keras.optimizers.Ftrl) for each in getattr(inner, "optimizers", [inner])):
+            problem = "Ftrl computes the weights from its own state, so it discards the model that it receives"
+            warn_once(f"{type(model).__name__}: {problem}. Use Adagrad, with regularizers for the penalties.")
         self._recipe = _describe(model) if copy else None
-        self._adopt(_require_same_rules(model, self._rebuild(*self._recipe)) if self._recipe else model)
+        self._adopt(require_same_settings(model, self._rebuild(*self._recipe)) if self._recipe else model)
 
     def __getstate__(self) -> dict[str, Any]:
         state = {name: getattr(self, name) for name in ("_params", "_can_set_lr", "default_lr", "clip_norm")}
-        return state | {"_recipe": self._recipe or _describe(self._model)}
+        return state | {"_recipe": self._recipe or self._make_recipe()}
+
+    def _make_recipe(self) -> tuple[Any, dict[str, Any], dict[str, Any], list[int]]:
+        recipe = _describe(self._model)
+        require_same_settings(self._model, self._rebuild(*recipe))
+        return recipe
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -105,7 +114,7 @@ class KerasModel(GradientAdapter):
                 raise ValueError("it overrides `compile`")
             _assign(model.weights, self._params.values())
         except Exception as error:
-            raise ConfigError("model", f"Keras cannot copy it: {summary_of(error)}", hint=_GIVE_FUNCTION) from error
+            raise ConfigError("model", f"Keras cannot copy it: {summary_of(error)}", hint=GIVE_FUNCTION) from error
         return model
 
     def _adopt(self, model: Any) -> None:
@@ -124,6 +133,7 @@ class KerasModel(GradientAdapter):
         stateful = (each for each in _walk_layers(model) if isinstance(each, keras.layers.RNN) and each.stateful)
         self._states = keras.tree.flatten([layer.states for layer in stateful])
         self._compiled = _CompiledSteps(model)
+        self._torch_buffers = [(name, buffer.clone()) for name, buffer in _list_torch_buffers(model)]
 
     def require_gradients(self) -> None:
         """Raise `ConfigError` if the model can only be trained by Keras's own steps."""
@@ -140,7 +150,7 @@ class KerasModel(GradientAdapter):
 
     def export(self, params: Tensors) -> Any:
         """Return a compiled copy of the Keras model with `params`, such as the result of a run."""
-        model = self._rebuild(*(self._recipe or _describe(self._model)))
+        model = self._rebuild(*(self._recipe or self._make_recipe()))
         _assign(model.weights, self._params.replace(params).values())
         _refresh_normalization(model)
         return model
@@ -205,6 +215,8 @@ class KerasModel(GradientAdapter):
             optimizer.learning_rate = lr
 
     def _read_params(self) -> Tensors:
+        if self._torch_buffers:
+            _require_constant_buffers(self._model, self._torch_buffers)
         return self._params.replace(Tensors(dict(zip(self._params, _read(self._model.weights), strict=True))))
 
     def _finalize_params(self, steps: int, resumed: Tensors | None) -> Tensors:
@@ -459,6 +471,27 @@ def _walk_layers(model: Any) -> list[Any]:
     return found
 
 
+def _list_torch_buffers(model: Any) -> list[tuple[str, Any]]:
+    """Return the buffers in the state of wrapped torch modules, which are not among the weights of Keras."""
+    modules = (
+        each.module for each in _walk_layers(model) if isinstance(each, _import_keras().layers.TorchModuleWrapper)
+    )
+    return [
+        (f"{name!r} of {type(module).__name__}", buffer)
+        for module in modules
+        for state in [module.state_dict()]
+        for name, buffer in module.named_buffers()
+        if name in state
+    ]
+
+
+def _require_constant_buffers(model: Any, initial: list[tuple[str, Any]]) -> None:
+    for (name, before), (_, buffer) in zip(initial, _list_torch_buffers(model), strict=False):
+        if before.shape != buffer.shape or not before.isclose(buffer, rtol=0, atol=0, equal_nan=True).all():
+            problem = f"training changes the buffer {name}, which is no Keras weight, so it is neither sent nor saved"
+            raise ConfigError("model", problem, hint="Use a TorchModel, or the layers of Keras for that part")
+
+
 def _list_parts(model: Any) -> list[Any]:
     parts: dict[int, Part] = {}
     for layer in _walk_layers(model):
@@ -498,22 +531,6 @@ def _renew_optimizer(model: Any, undecayed: list[int]) -> None:
         _get_inner_optimizer(model).exclude_from_weight_decay([model.weights[at] for at in undecayed])
 
 
-def _require_same_rules(model: Any, copied: Any) -> Any:
-    """Return the copy of a model; raise `ConfigError` if its weights are constrained or regularized differently."""
-
-    def describe(rule: Any) -> tuple[object, object]:
-        with suppress(AttributeError, NotImplementedError):
-            return type(rule), repr(rule.get_config())
-        return type(rule), None
-
-    for weight, other in zip(model.trainable_weights, copied.trainable_weights, strict=True):
-        for name in ("constraint", "regularizer"):
-            if describe(getattr(weight, name)) != describe(getattr(other, name)):
-                problem = f"a copy would have another {name} for {weight.path!r}, since it was set after building"
-                raise ConfigError("model", problem, hint=_GIVE_FUNCTION)
-    return copied
-
-
 def _describe(model: Any) -> tuple[Any, dict[str, Any], dict[str, Any], list[int]]:
     """Return Keras's function that rebuilds a model, its configuration, the user's code in it, and undecayed weights.
 
@@ -541,4 +558,4 @@ def _describe(model: Any) -> tuple[Any, dict[str, Any], dict[str, Any], list[int
             config["compile_config"]["optimizer"] = saving.serialize_keras_object(model.optimizer)
         return saving.deserialize_keras_object, visit(config), custom, _list_undecayed(model)
     except Exception as error:
-        raise ConfigError("model", f"Keras cannot copy it: {summary_of(error)}", hint=_GIVE_FUNCTION) from error
+        raise ConfigError("model", f"Keras cannot copy it: {summary_of(error)}", hint=GIVE_FUNCTION) from error
