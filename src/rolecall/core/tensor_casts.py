@@ -8,7 +8,7 @@ from rolecall.core.tensor_buffers import Spec, layout_of, narrow, widen
 from rolecall.core.tensors import Tensors
 
 _HALVES = ("float16", "bfloat16")
-KEEP_FLOAT32 = 'Keep the weights in float32, with autocast="bfloat16"'
+KEEP_FLOAT32 = 'Keep the weights in float32 (a TorchModel can still compute with autocast="bfloat16")'
 
 
 def cast_to_spec(tensors: Tensors, spec: Spec) -> Tensors:

@@ -822,7 +822,20 @@ def register_loss(weight):
     return weighted_error
 
 
+class Block(layers.Layer):
+    def __init__(self, slope=0.3, **more):
+        super().__init__(**more)
+        self.activation = layers.LeakyReLU(slope)
+
+    def call(self, x):
+        return self.activation(x)
+
+    def get_config(self):
+        return {"name": self.name}
+
+
 LOST_SETTINGS = {
+    "LeakyReLU.negative_slope": lambda: compile_sequential(keras.Input((4,)), Block(0.01), layers.Dense(1)),
     "Pinball.rates": lambda: make_with(Pinball(0.9)),
     "Wrapping._inner": lambda: make_with(Wrapping(keras.losses.Huber(delta=0.1))),
     "Within.tolerance": lambda: make_with(metrics=[Within(0.2)]),
@@ -834,15 +847,60 @@ LOST_SETTINGS = {
 
 
 @pytest.mark.parametrize("setting", LOST_SETTINGS)
-def test_a_setting_that_a_copy_would_lose_is_named(setting):
+def test_a_setting_that_a_copy_loses_is_named(setting, caplog):
     model = LOST_SETTINGS[setting]()
-    with pytest.raises(rc.errors.ConfigError, match=f"{setting}.*get_config.*function"):
-        fedavg.app(model, TARGETS)
-    with pytest.raises(rc.errors.ConfigError, match=setting):
-        (adapter := KerasModel(model, copy=False)).export(adapter.parameters())
+    forget_warnings()
+    fedavg.app(model, TARGETS)
+    forget_warnings()
+    adapter = KerasModel(model, copy=False)
+    assert adapter.export(adapter.parameters()).predict(X, verbose=0).shape == (len(X), 1)
+    assert caplog.text.count(f"another value of {setting}") == 2
 
 
-def test_a_trained_model_with_saved_or_default_settings_is_copied():
+class Weighted(keras.losses.Loss):
+    def __init__(self, weights, sigma, **more):
+        super().__init__(**more)
+        self.weights, self.log_sigma, self.table = weights, math.log(sigma), {0: 2.0, "default": 1.0}
+
+    def call(self, y, predicted):
+        return (y - predicted[:, 0]) ** 2
+
+    def get_config(self):
+        sigma = float(np.float32(math.exp(self.log_sigma)))
+        return super().get_config() | {"weights": np.asarray(self.weights).tolist(), "sigma": sigma}
+
+
+def test_a_setting_that_is_saved_in_another_form_gets_no_warning(caplog):
+    forget_warnings()
+    KerasModel(make_with(Weighted(np.array([0.1, 0.9]), 0.3)))
+    assert "another value" not in caplog.text
+
+
+class Tuned(keras.Model):
+    def __init__(self, **more):
+        super().__init__(**more)
+        self.norm, self.head = layers.BatchNormalization(), layers.Dense(1)
+
+    def build(self, shape):
+        self.norm.build(shape)
+        self.head.build(shape)
+
+    def call(self, x, training=False):
+        return self.head(self.norm(x, training=training))
+
+
+def test_batch_normalization_that_was_frozen_in_a_subclassed_model_stays_frozen(caplog):
+    model = Tuned()
+    model(X)
+    model.norm.trainable = False
+    model.compile("sgd", "mse")
+    found = run(fedavg, model, [TARGETS], clients=1, test=TARGETS, batch_size=len(TARGETS)).final
+    model.fit(TARGETS.x, TARGETS.y, batch_size=len(TARGETS), epochs=2, verbose=0)
+    assert_close(found.values(), model.get_weights())
+    assert "another value" not in caplog.text
+
+
+def test_a_trained_model_with_saved_or_default_settings_is_copied(caplog):
     model = make_with(SavedPinball(0.9), [Within()], Boosted(momentum=0.0), kernel_constraint=Bounded())
     fit = partial(model.fit, TARGETS.x, TARGETS.y, batch_size=len(TARGETS), verbose=0)
     fit()
@@ -850,6 +908,7 @@ def test_a_trained_model_with_saved_or_default_settings_is_copied():
     fit(epochs=3)
     for array, expected in zip(found.values(), model.get_weights(), strict=True):
         np.testing.assert_allclose(array, expected, atol=1e-6)
+    assert "another value" not in caplog.text
 
 
 if keras.backend.backend() == "torch":
@@ -861,6 +920,7 @@ if keras.backend.backend() == "torch":
         def make_wrapped(has_statistics):
             inner = torch.nn.BatchNorm1d(4, track_running_stats=has_statistics)
             inner.register_buffer("constant", torch.tensor([1.0, torch.nan]))
+            inner.register_buffer("graph", torch.eye(2).to_sparse())
             wrapper = layers.TorchModuleWrapper(inner, output_shape=(None, 4))
             model = keras.Model(x := keras.Input((4,)), layers.Dense(1)(wrapper(x)))
             model.compile("sgd", "mse")
@@ -871,7 +931,7 @@ if keras.backend.backend() == "torch":
             rc.run_sync(builder.app(partial(make_wrapped, True), TARGETS, clients=2, rounds=2))
 
 
-@pytest.mark.parametrize("optimizer", ["ftrl", "adagrad"])
-def test_ftrl_gets_a_warning(optimizer, caplog):
-    rc.run_sync(fedavg.app(make_with(optimizer=optimizer), TARGETS, clients=2, rounds=1))
-    assert caplog.text.count("discards the model") == (optimizer == "ftrl")
+@pytest.mark.parametrize(("builder", "optimizer"), [(fedavg, "ftrl"), (fedavg, "adagrad"), (fedsgd, "ftrl")])
+def test_ftrl_gets_a_warning_in_local_training(builder, optimizer, caplog):
+    rc.run_sync(builder.app(make_with(optimizer=optimizer), TARGETS, clients=2, rounds=1))
+    assert caplog.text.count("discards the model") == (optimizer == "ftrl" and builder is fedavg)

@@ -185,7 +185,7 @@ def _name_leaf(path: tuple[Any, ...]) -> str:
 
 def _refuse_keys(tree: Any) -> None:
     for path, leaf in _import_jax()[0].tree_util.tree_leaves_with_path(tree):
-        is_raw = str(leaf.dtype) == "uint32" and leaf.shape[-1:] == (2,)  # from `PRNGKey`
+        is_raw = str(leaf.dtype) == "uint32" and leaf.shape == (2,)  # from `PRNGKey`
         if is_raw or str(leaf.dtype).startswith("key<"):
             hint = "Leave it out of the parameters, and draw from the argument `key` of the loss function"
             hint += ". If it is no key, give it another dtype than uint32" * is_raw

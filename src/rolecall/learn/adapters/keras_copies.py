@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from inspect import getclosurevars
+from os import PathLike
 from types import FunctionType
 from typing import Any, Final
 
@@ -13,14 +14,16 @@ import numpy as np
 
 from rolecall.core.annotations import signature_of
 from rolecall.core.errors import ConfigError
+from rolecall.core.notices import warn_once
+from rolecall.core.tensor_buffers import Array
 from rolecall.learn.data.dataset import to_numpy
 
 GIVE_FUNCTION: Final = "Give the builder a top-level function that creates and compiles the model"
 _SET_BY_KERAS: Final = ("name", "built", "trainable")
 
 
-def require_same_settings(model: Any, copied: Any) -> Any:
-    """Return the copy of a model; raise `ConfigError` if it would train or test differently."""
+def check_copy(model: Any, copied: Any) -> Any:
+    """Return the copy of a model; warn if it seems to have lost a setting, and raise `ConfigError` if it surely has."""
 
     def describe(rule: Any) -> tuple[object, object]:
         with suppress(AttributeError, NotImplementedError):
@@ -32,9 +35,9 @@ def require_same_settings(model: Any, copied: Any) -> Any:
             if describe(getattr(weight, name)) != describe(getattr(other, name)):
                 problem = f"a copy would have another {name} for {weight.path!r}, since it was set after building"
                 raise ConfigError("model", problem, hint=GIVE_FUNCTION)
-    if setting := _find_lost_setting(model, copied):
-        hint = f"Return that value from get_config, or {GIVE_FUNCTION[0].lower()}{GIVE_FUNCTION[1:]}"
-        raise ConfigError("model", f"a copy would have another value of {setting}", hint=hint)
+    if setting := _find_lost_setting(model, copied):  # no error: an attribute may also just record something
+        cure = f"{GIVE_FUNCTION}, or return that value from get_config"
+        warn_once(f"KerasModel: the copy that trains or is exported has another value of {setting}. {cure}.")
     return copied
 
 
@@ -62,8 +65,11 @@ def _pair_members(one: Any, other: Any, setting: str) -> Iterator[tuple[Any, Any
         yield from ((mine[name], theirs.get(name), f"{one.__name__}.{name}") for name in mine)
     elif type(one) is type(other) and hasattr(one, "get_config") and not isinstance(one, keras.Initializer):
         is_layer = isinstance(one, keras.Layer)
-        if setting and not is_layer and not _is_users(type(one)):  # such as `Huber(0.1)` within the user's loss
-            yield one.get_config() | {"name": ""}, other.get_config() | {"name": ""}, setting
+        if not _is_users(type(one)) and (setting or is_layer) and not isinstance(one, keras.Model):
+            # The user's class may have made it from an argument that is lost, as in `Dropout(rate)`.
+            mine, theirs = one.get_config(), other.get_config()
+            names = (name for name in mine if name not in _SET_BY_KERAS and not isinstance(mine[name], Mapping))
+            yield from ((mine[name], theirs.get(name), setting or f"{type(one).__name__}.{name}") for name in names)
         classes = [each for each in type(one).__mro__ if _is_users(each) and "__init__" in vars(each)]
         arguments = {name for each in classes for name in signature_of(vars(each)["__init__"]).parameters}
         mine, theirs = (getattr(each, "__dict__", {}) for each in (one, other))
@@ -79,19 +85,25 @@ def _is_users(code: Any) -> bool:
 
 def _differ(one: Any, other: Any) -> bool:
     """Compare two values without their members. Variables are no settings, and a copy may not have built them yet."""
-    keras = sys.modules["keras"]
-    if any(isinstance(leaf, keras.Variable) for leaf in keras.tree.flatten(one)):
+    members = one if isinstance(one, list | tuple) else [one]
+    if any(isinstance(each, sys.modules["keras"].Variable) for each in members):
         return False
-    if isinstance(one, list | tuple | Mapping):
-        return not isinstance(other, list | tuple | Mapping) or len(one) != len(other)
+    if (mine := _read_numbers(one)) is not None and (theirs := _read_numbers(other)) is not None:
+        return mine.shape != theirs.shape or not np.allclose(mine, theirs, rtol=1e-6, atol=0, equal_nan=True)
+    if isinstance(one, list | tuple):
+        return not isinstance(other, list | tuple) or len(one) != len(other)
+    if isinstance(one, Mapping):
+        return not isinstance(other, Mapping) or one.keys() != other.keys()
     if isinstance(one, FunctionType):
         return one.__code__ != getattr(other, "__code__", None)
-    if not (_is_data(one) and _is_data(other)):
-        return type(one) is not type(other)
-    mine, theirs = (np.asarray(to_numpy(each) if keras.ops.is_tensor(each) else each) for each in (one, other))
-    return not np.array_equal(mine, theirs, equal_nan=mine.dtype.kind == theirs.dtype.kind == "f")
+    return str(one) != str(other) if isinstance(one, str | PathLike) else type(one) is not type(other)
 
 
-def _is_data(value: object) -> bool:
-    is_plain = isinstance(value, int | float | str | np.ndarray | np.generic)
-    return is_plain or bool(sys.modules["keras"].ops.is_tensor(value))
+def _read_numbers(value: Any) -> Array | None:
+    """Return a number, or any sequence of them, as an array; a configuration holds tensors as lists."""
+    with suppress(TypeError, ValueError, RuntimeError):
+        if sys.modules["keras"].ops.is_tensor(value):
+            value = to_numpy(value)
+        if isinstance(value, int | float | list | tuple | range | np.ndarray | np.generic):
+            return array.astype(np.float64) if (array := np.asarray(value)).dtype.kind in "biuf" else None
+    return None

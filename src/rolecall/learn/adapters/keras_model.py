@@ -32,7 +32,7 @@ from rolecall.learn.adapters.base import (
     pack_optimizer,
     read_test_batches,
 )
-from rolecall.learn.adapters.keras_copies import GIVE_FUNCTION, require_same_settings
+from rolecall.learn.adapters.keras_copies import GIVE_FUNCTION, check_copy
 from rolecall.learn.data.dataset import Dataset, to_numpy
 from rolecall.learn.data.items import dataset_of, loader_batch_size
 from rolecall.learn.model import Gradient, Score, Trained
@@ -79,12 +79,8 @@ class KerasModel(GradientAdapter):
         if other := next(others, None):
             problem = f"lr= and keep_optimizer= do not reach {other}; its state is never reset, and not in checkpoints"
             warn_once(f"{type(model).__name__}: {problem}. Only the optimizer of `compile` follows them.")
-        inner = _get_inner_optimizer(model)
-        if any(isinstance(each, keras.optimizers.Ftrl) for each in getattr(inner, "optimizers", [inner])):
-            problem = "Ftrl computes the weights from its own state, so it discards the model that it receives"
-            warn_once(f"{type(model).__name__}: {problem}. Use Adagrad, with regularizers for the penalties.")
         self._recipe = _describe(model) if copy else None
-        self._adopt(require_same_settings(model, self._rebuild(*self._recipe)) if self._recipe else model)
+        self._adopt(check_copy(model, self._rebuild(*self._recipe)) if self._recipe else model)
 
     def __getstate__(self) -> dict[str, Any]:
         state = {name: getattr(self, name) for name in ("_params", "_can_set_lr", "default_lr", "clip_norm")}
@@ -92,7 +88,7 @@ class KerasModel(GradientAdapter):
 
     def _make_recipe(self) -> tuple[Any, dict[str, Any], dict[str, Any], list[int]]:
         recipe = _describe(self._model)
-        require_same_settings(self._model, self._rebuild(*recipe))
+        check_copy(self._model, self._rebuild(*recipe))
         return recipe
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -104,8 +100,7 @@ class KerasModel(GradientAdapter):
         try:
             with PrivateRandom(0).drawing(once=True):
                 model = deserialize({**config, "compile_config": None}, custom_objects=custom, safe_mode=True)
-                for weight, entry in zip(model.weights, self._params.spec, strict=True):
-                    weight.trainable = entry.part == "trained"
+                _freeze_like(model, self._params)
                 with _import_keras().saving.custom_object_scope(custom):
                     model.compile_from_config(config["compile_config"])
                     if undecayed:
@@ -126,7 +121,9 @@ class KerasModel(GradientAdapter):
         self._model = model
         self._initial_state = _read_initial_state(model)
         inner = _get_inner_optimizer(model)
-        self._copying = [*filter(_copies_weights, getattr(inner, "optimizers", [inner]))]
+        optimizers = getattr(inner, "optimizers", [inner])
+        self._copying = [*filter(_copies_weights, optimizers)]
+        self._has_ftrl = any(isinstance(each, keras.optimizers.Ftrl) for each in optimizers)
         self._seeds = _list_seed_states(model)
         own = [int(state[0]) for state in _read(self._seeds)]
         self._seed_keys = [*map(own.index, own)]  # layers with one seed draw alike, as for an image and its mask
@@ -235,6 +232,9 @@ class KerasModel(GradientAdapter):
         mu: float,
         control: Tensors | None,
     ) -> AdapterRun:
+        if self._has_ftrl:
+            problem = "Ftrl computes the weights from its own state, so it discards the model that it receives"
+            warn_once(f"KerasModel: {problem}. Use Adagrad, or an architecture that exchanges gradients.")
         if mu or control is not None:
             with self._holding(params):
                 self._reset_states()
@@ -481,7 +481,7 @@ def _list_torch_buffers(model: Any) -> list[tuple[str, Any]]:
         for module in modules
         for state in [module.state_dict()]
         for name, buffer in module.named_buffers()
-        if name in state
+        if name in state and str(buffer.layout) == "torch.strided"
     ]
 
 
@@ -502,6 +502,17 @@ def _list_parts(model: Any) -> list[Any]:
             parts[id(weight)] = "frozen" if is_constant else "statistics" if "float" in weight.dtype else "counter"
     parts |= {id(weight): "trained" for weight in model.trainable_weights}
     return [parts[id(weight)] for weight in model.weights]
+
+
+def _freeze_like(model: Any, params: Tensors) -> None:
+    """Freeze what is frozen in the original; a configuration omits that for the layers which a subclass creates."""
+    parts = {id(weight): entry.part for weight, entry in zip(model.weights, params.spec, strict=True)}
+    for layer in _walk_layers(model):
+        is_normalization = isinstance(layer, _import_keras().layers.BatchNormalization) and layer.built
+        if is_normalization and parts.get(id(layer.moving_mean)) == "frozen":
+            layer.trainable = False  # it then uses its stored statistics
+    for weight in model.weights:
+        weight.trainable = parts[id(weight)] == "trained"
 
 
 def _list_normalizations(model: Any) -> list[Any]:

@@ -330,6 +330,7 @@ def require_finite(params: Tensors, what: str, memory: Tensors | None = None) ->
         if not tensors.isfinite():
             name, hint = find_not_finite(tensors), "The step size may be too large, or the data may contain NaN"
             if tensors.only("trained").isfinite():
-                hint += ". If that buffer is meant to be infinite, leave it out of exchange="
+                cure = "leave it out of exchange=" if tensors is params else "register it with persistent=False"
+                hint += f". If that buffer is meant to be infinite, {cure}"
             raise NotFinite(f"{what} is not finite in {name!r}. {hint}.")
     return params
