@@ -857,6 +857,12 @@ def test_a_setting_that_a_copy_loses_is_named(setting, caplog):
     assert caplog.text.count(f"another value of {setting}") == 2
 
 
+def test_each_of_several_lost_settings_is_named(caplog):
+    forget_warnings()
+    KerasModel(make_with(Pinball(0.9), [Within(0.2)], factor=3.0))
+    assert all(setting in caplog.text for setting in ("Pinball.rates", "Within.tolerance", "Scaling.factor"))
+
+
 class Weighted(keras.losses.Loss):
     def __init__(self, weights, sigma, **more):
         super().__init__(**more)

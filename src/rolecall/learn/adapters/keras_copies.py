@@ -35,13 +35,13 @@ def check_copy(model: Any, copied: Any) -> Any:
             if describe(getattr(weight, name)) != describe(getattr(other, name)):
                 problem = f"a copy would have another {name} for {weight.path!r}, since it was set after building"
                 raise ConfigError("model", problem, hint=GIVE_FUNCTION)
-    if setting := _find_lost_setting(model, copied):  # no error: an attribute may also just record something
+    for setting in _find_lost_settings(model, copied):  # no error: an attribute may also just record something
         cure = f"{GIVE_FUNCTION}, or return that value from get_config"
         warn_once(f"KerasModel: the copy that trains or is exported has another value of {setting}. {cure}.")
     return copied
 
 
-def _find_lost_setting(model: Any, copied: Any) -> str | None:
+def _find_lost_settings(model: Any, copied: Any) -> Iterator[str]:
     """Walk through both models side by side; each pair of values has the name of the user's setting that it is in."""
     pairs, seen = [(model, copied, "")], set[tuple[int, int, str]]()
     for one, other, setting in pairs:
@@ -49,9 +49,9 @@ def _find_lost_setting(model: Any, copied: Any) -> str | None:
             continue
         seen.add(key)
         if setting and _differ(one, other):
-            return setting
-        pairs += _pair_members(one, other, setting)
-    return None
+            yield setting
+        else:
+            pairs += _pair_members(one, other, setting)
 
 
 def _pair_members(one: Any, other: Any, setting: str) -> Iterator[tuple[Any, Any, str]]:
