@@ -79,21 +79,23 @@ class KerasModel(GradientAdapter):
         if other := next(others, None):
             problem = f"lr= and keep_optimizer= do not reach {other}; its state is never reset, and not in checkpoints"
             warn_once(f"{type(model).__name__}: {problem}. Only the optimizer of `compile` follows them.")
-        self._recipe = _describe(model) if copy else None
-        self._adopt(check_copy(model, self._rebuild(*self._recipe)) if self._recipe else model)
+        self._recipe: tuple[Any, ...] | None = None
+        if copy:
+            self._recipe, model = self._copy(model)
+        self._adopt(model)
 
     def __getstate__(self) -> dict[str, Any]:
         state = {name: getattr(self, name) for name in ("_params", "_can_set_lr", "default_lr", "clip_norm")}
-        return state | {"_recipe": self._recipe or self._make_recipe()}
-
-    def _make_recipe(self) -> tuple[Any, dict[str, Any], dict[str, Any], list[int]]:
-        recipe = _describe(self._model)
-        check_copy(self._model, self._rebuild(*recipe))
-        return recipe
+        return state | {"_recipe": self._recipe or self._copy(self._model)[0]}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         self._adopt(self._rebuild(*state["_recipe"]))
+
+    def _copy(self, model: Any) -> tuple[tuple[Any, ...], Any]:
+        """Return the arguments of `_rebuild` for a model, and the checked copy that they give."""
+        recipe = _describe(model)
+        return recipe, check_copy(model, self._rebuild(*recipe))
 
     def _rebuild(self, deserialize: Any, config: dict[str, Any], custom: dict[str, Any], undecayed: list[int]) -> Any:
         config = deepcopy(config)  # `from_config` removes what it has read
@@ -130,7 +132,7 @@ class KerasModel(GradientAdapter):
         stateful = (each for each in _walk_layers(model) if isinstance(each, keras.layers.RNN) and each.stateful)
         self._states = keras.tree.flatten([layer.states for layer in stateful])
         self._compiled = _CompiledSteps(model)
-        self._torch_buffers = [(name, buffer.clone()) for name, buffer in _list_torch_buffers(model)]
+        self._torch_buffers = [*_clone_torch_buffers(model)]
 
     def require_gradients(self) -> None:
         """Raise `ConfigError` if the model can only be trained by Keras's own steps."""
@@ -147,7 +149,7 @@ class KerasModel(GradientAdapter):
 
     def export(self, params: Tensors) -> Any:
         """Return a compiled copy of the Keras model with `params`, such as the result of a run."""
-        model = self._rebuild(*(self._recipe or self._make_recipe()))
+        model = self._rebuild(*self._recipe) if self._recipe else self._copy(self._model)[1]
         _assign(model.weights, self._params.replace(params).values())
         _refresh_normalization(model)
         return model
@@ -212,8 +214,7 @@ class KerasModel(GradientAdapter):
             optimizer.learning_rate = lr
 
     def _read_params(self) -> Tensors:
-        if self._torch_buffers:
-            _require_constant_buffers(self._model, self._torch_buffers)
+        _require_constant_buffers(self._torch_buffers)
         return self._params.replace(Tensors(dict(zip(self._params, _read(self._model.weights), strict=True))))
 
     def _finalize_params(self, steps: int, resumed: Tensors | None) -> Tensors:
@@ -471,24 +472,22 @@ def _walk_layers(model: Any) -> list[Any]:
     return found
 
 
-def _list_torch_buffers(model: Any) -> list[tuple[str, Any]]:
-    """Return the buffers in the state of wrapped torch modules, which are not among the weights of Keras."""
-    modules = (
-        each.module for each in _walk_layers(model) if isinstance(each, _import_keras().layers.TorchModuleWrapper)
-    )
-    return [
-        (f"{name!r} of {type(module).__name__}", buffer)
-        for module in modules
-        for state in [module.state_dict()]
-        for name, buffer in module.named_buffers()
-        if name in state and str(buffer.layout) == "torch.strided"
-    ]
+def _clone_torch_buffers(model: Any) -> Iterator[tuple[Any, str, Any]]:
+    """Yield the module, name and value of each saved buffer of wrapped torch modules; Keras's weights lack them."""
+    for layer in _walk_layers(model):
+        if isinstance(layer, _import_keras().layers.TorchModuleWrapper):
+            state = layer.module.state_dict()
+            for name, buffer in layer.module.named_buffers():
+                if name in state and str(buffer.layout) == "torch.strided":
+                    yield layer.module, name, buffer.clone()
 
 
-def _require_constant_buffers(model: Any, initial: list[tuple[str, Any]]) -> None:
-    for (name, before), (_, buffer) in zip(initial, _list_torch_buffers(model), strict=False):
-        if before.shape != buffer.shape or not before.isclose(buffer, rtol=0, atol=0, equal_nan=True).all():
-            problem = f"training changes the buffer {name}, which is no Keras weight, so it is neither sent nor saved"
+def _require_constant_buffers(initial: Iterable[tuple[Any, str, Any]]) -> None:
+    for module, name, before in initial:
+        now = module.get_buffer(name)
+        if now is None or now.shape != before.shape or not now.isclose(before, rtol=0, atol=0, equal_nan=True).all():
+            what = f"{name!r} of {type(module).__name__}"
+            problem = f"training changes the buffer {what}, which is no Keras weight, so it is neither sent nor saved"
             raise ConfigError("model", problem, hint="Use a TorchModel, or the layers of Keras for that part")
 
 
